@@ -59,12 +59,13 @@ test-grading: $(VENV)/.dev ## test the grader on submissions for every lesson; n
 	@$(PY) -m pytest $(PARALLEL) --maxprocesses 2 $(call marked,grading) -rs tests/course/grading tests/compat $(ARGS)
 
 test-hosts: $(VENV)/.dev ## test torchrun on three hosts; needs Linux, root and ip (Debian: apt install iproute2)
-	@$(PY) -m pytest $(call marked,hosts) -rs tests/runtime/multinode $(ARGS)
+	@$(PY) -m pytest $(call marked,hosts) -rs tests/trainer/torchrun $(ARGS)
 
 test-minimum: .venv-minimum/.complete ## test the core and two notebooks with Colab's and Kaggle's versions; needs conda
 	@.venv-minimum/bin/python -m pytest $(PARALLEL) -m "minimum or not slow or (sampled and not exhaustive)" \
-	  tests/course/test_hosted_runtime.py tests/core tests/optimizers tests/runtime/loops/test_forward_hooks.py \
-	  $(if $(SUBSET),,tests/data tests/test_*.py tests/runtime/test_*.py tests/runtime/loops/test_aliases.py) $(ARGS)
+	  tests/course/test_hosted_runtime.py tests/core tests/optimizers tests/test_rules.py tests/loops/test_forward_hooks.py \
+	  $(if $(SUBSET),,tests/data tests/test_*.py tests/standalone tests/weights tests/runtime/test_*.py \
+	  tests/runtime/scheduling tests/runtime/comm tests/trainer/test_*.py tests/loops/test_aliases.py) $(ARGS)
 
 soak: $(VENV)/.dev ## run each method and engine with each fault, and check for leaks
 	@$(PY) tests/support/soak.py $(if $(SUBSET),--subset) $(ARGS)

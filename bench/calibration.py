@@ -16,9 +16,9 @@ from statistics import median
 from typing import Any
 
 import minilayup as lu
+from minilayup.display.json_output import format_json, machine_info, round_floats
 from minilayup.experiments.benchmarks.network import Network
-from minilayup.runtime.multinode.rendezvous import Ranks
-from minilayup.runtime.results.serialization import format_json, machine_info, round_floats
+from minilayup.runtime.network.rendezvous import Ranks
 
 ROUNDS = 7
 MODEL = "cnn"

@@ -14,7 +14,7 @@ from figures import hash_svg
 from matplotlib.figure import Figure
 from matplotlib.patches import Circle, FancyBboxPatch
 
-from minilayup.runtime.results.plotting import draw_curve
+from minilayup.display.plotting import draw_curve
 
 FOLDER = Path(__file__).parents[1] / "notebooks" / "figures"
 CURVES = Path(__file__).parents[1] / "data" / "results" / "cifar10_curves.svg"

@@ -17,7 +17,7 @@ import torch.distributed as dist
 import torch.nn.functional as F
 
 import minilayup as lu
-from minilayup.runtime.loops import step_mode
+from minilayup.loops import step_mode
 
 MODES = {"accuracy": ["step", "step without the wait", "DDP"], "stability": ["step", "block"]}
 SEEDS = {"accuracy": 6, "stability": 10}

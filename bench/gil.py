@@ -20,9 +20,9 @@ from pathlib import Path
 import torch
 
 import minilayup as lu
+from minilayup.display.json_output import format_json, machine_info, round_floats
 from minilayup.experiments.benchmarks.timing import alternate, divide, train_steps
 from minilayup.experiments.significance import estimate_mean
-from minilayup.runtime.results.serialization import format_json, machine_info, round_floats
 
 PATH = Path(__file__).parents[1] / "data" / "results" / "gil.json"
 ROUNDS = 25

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 from matplotlib.figure import Figure
 
 import minilayup as lu
-from minilayup.runtime.results import plotting
-from minilayup.runtime.results.serialization import format_json, round_floats
+from minilayup.display import plotting
+from minilayup.display.json_output import format_json, round_floats
 
 # The Llama "debugmodel" of torchtitan at commit 624c312, with GPT-2's vocabulary, in float32.
 WIDTH, VOCABULARY, BLOCKS = 256, 50_257, 6

@@ -15,8 +15,8 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 import minilayup as lu
+from minilayup.display.json_output import format_json, round_floats
 from minilayup.experiments.options import expect_skipped_sends
-from minilayup.runtime.results.serialization import format_json, round_floats
 
 RESULTS = Path(__file__).parents[1] / "data" / "results" / "non_iid.json"
 WORKERS = 4

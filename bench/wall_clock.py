@@ -37,16 +37,16 @@ import torch
 from matplotlib.figure import Figure
 
 import minilayup as lu
+from minilayup.display import plotting
+from minilayup.display.json_output import format_json, machine_info, round_floats
 from minilayup.experiments.benchmarks.network import Network
 from minilayup.experiments.options import expect_skipped_sends
 from minilayup.experiments.paper.ratios import Ratio, Sample
 from minilayup.experiments.significance import estimate_mean
 from minilayup.experiments.trials import Trial, run_all
 from minilayup.experiments.tuning import Configuration, Search, run_searches
-from minilayup.runtime.results import plotting
-from minilayup.runtime.results.serialization import format_json, machine_info, round_floats
 from minilayup.runtime.run import Run
-from minilayup.runtime.threads import Program
+from minilayup.runtime.scheduling.threads import Program
 
 RESULTS = Path(__file__).parents[1] / "data" / "results"
 CACHE = "runs/cache"

@@ -7,31 +7,31 @@
 
 from . import core, methods, models, rules, tasks, theory
 from ._version import __version__ as __version__
+from .display.table import Table
 from .errors import ArgumentError, WorkerLost
 from .experiments.calibration import calibrate as _calibrate
 from .experiments.compare import compare
 from .experiments.comparison import Comparison
 from .experiments.simulation import simulate
 from .experiments.sweep import Sweep, sweep
+from .loops.launch import launch
+from .loops.layerwise import layerwise
+from .loops.layup import layup
 from .methods import *  # noqa: F403
-from .resume import load_state_dict, resume
-from .runtime.clocks import RealClock, VirtualClock
-from .runtime.engines.devices import gpus
-from .runtime.engines.in_process import Threads, Virtual
-from .runtime.engines.processes import Processes
-from .runtime.from_core import FromCore
-from .runtime.links import Link
-from .runtime.loops.launch import launch
-from .runtime.loops.layerwise import layerwise
-from .runtime.loops.layup import layup
-from .runtime.multinode.engine import Torchrun
-from .runtime.results.result import Point, Result
-from .runtime.results.table import Table
+from .runtime.comm.links import Link
 from .runtime.run import Diverged, Run
-from .runtime.stragglers import MovingStraggler
-from .runtime.threads import Deadlock, Program, ProgramError, Stop
+from .runtime.scheduling.clocks import RealClock, VirtualClock
+from .runtime.scheduling.stragglers import MovingStraggler
+from .runtime.scheduling.threads import Deadlock, Program, ProgramError, Stop
 from .task import Task
-from .train import train
+from .trainer.config.devices import gpus
+from .trainer.engines.in_process import Threads, Virtual
+from .trainer.engines.processes import Processes
+from .trainer.from_core import FromCore
+from .trainer.results.result import Point, Result
+from .trainer.resume import load_state_dict, resume
+from .trainer.torchrun.engine import Torchrun
+from .trainer.train import train
 
 __all__ = [
     *methods.__all__,

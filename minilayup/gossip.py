@@ -7,8 +7,8 @@ worker i's influence is proportional to its throughput times the coefficient p_i
 fast workers have more influence. Under push-sum with uniformly drawn peers, p_i is proportional to 1/throughput, so all
 workers have the same influence.
 
-Rules know nothing about threads, clocks or networks; `minilayup.runtime.transport` delivers their messages. To add a
-rule, subclass `Exchange` and register it in `EXCHANGES`.
+Rules know nothing about threads, clocks or networks; `minilayup.runtime.comm.transport` delivers their messages. To
+add a rule, subclass `Exchange` and register it in `EXCHANGES`.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from torch import Tensor
 
 from .core.gossip import average, merge_reply, merge_weights
 from .errors import format_plain_attributes
-from .runtime.memory import CPU_CHUNK, Memory
-from .runtime.replica import Layer, Replica
+from .weights.memory import CPU_CHUNK, Memory
+from .weights.replica import Layer, Replica
 
 # Push-sum weights (``mass`` in code) are multiples of GRAIN. float64 adds these exactly up to a total of 2**22, which
 # is about eight million sends of one layer.

@@ -21,10 +21,10 @@ from torch.optim.adamw import adamw
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .errors import ArgumentError, check_type, number
-from .runtime.hooks import Grads
-from .runtime.memory import Memory
-from .runtime.replica import Layer
-from .runtime.schedules import Constant, Cosine, Schedule, Step, WarmUp
+from .schedules import Constant, Cosine, Schedule, Step, WarmUp
+from .weights.hooks import Grads
+from .weights.memory import Memory
+from .weights.replica import Layer
 
 __all__ = ["SGD", "AdamW", "Constant", "Cosine", "Rule", "Schedule", "Step", "WarmUp"]
 

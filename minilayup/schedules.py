@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from ..errors import SetupError, check_type, number, positive_int
+from .errors import SetupError, check_type, number, positive_int
 
 #: A function from the number of samples seen to a multiplier of the learning rate.
 Schedule = Callable[[int], float]

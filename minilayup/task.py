@@ -19,9 +19,9 @@ from .data.batches import tensors
 from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data
 from .errors import ArgumentError, number, warn
-from .runtime.copying import check_untied, copy_model, keep_on_gpu
-from .runtime.engines.process_state import RNG_LOCK, preserve_global_state
-from .runtime.modes import call_train, enter_training_mode
+from .host.process_state import RNG_LOCK, preserve_global_state
+from .weights.copying import check_untied, copy_model, keep_on_gpu
+from .weights.modes import call_train, enter_training_mode
 
 TENSOR_WARNING = (
     "collate_fn= {} applied to the test tensor, judging by the training data. To be explicit, pass "

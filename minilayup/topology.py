@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from .errors import ArgumentError, choose
-from .runtime.memory import SPARSE_FROM
+from .weights.memory import SPARSE_FROM
 
 if TYPE_CHECKING:
     import networkx

@@ -13,11 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from minilayup.gossip import EXCHANGES, GRAIN, Average, Ledger, PushSum
-from minilayup.runtime.clocks import RealClock
-from minilayup.runtime.memory import Memory
-from minilayup.runtime.threads import Program
-from minilayup.runtime.transport import Link
+from minilayup.runtime.comm.transport import Link
+from minilayup.runtime.scheduling.clocks import RealClock
+from minilayup.runtime.scheduling.threads import Program
 from minilayup.topology import TOPOLOGIES, choose_peer
+from minilayup.weights.memory import Memory
 
 DTYPES = [torch.double, torch.bfloat16, torch.float16]
 LINKS = {

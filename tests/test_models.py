@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from minilayup.errors import ArgumentError
 from minilayup.models import GPT, CausalAttention, cnn, gpt, mlp, resnet18
-from minilayup.runtime.replica import trainable
+from minilayup.weights.replica import trainable
 
 ROOT = Path(__file__).parents[1]
 

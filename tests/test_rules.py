@@ -9,7 +9,7 @@ from torch import nn
 from minilayup import rules
 from minilayup.errors import ArgumentError
 
-from .common import assert_same_weights, make_model, make_replica, train_plain, train_with_rule
+from .optimizers.common import assert_same_weights, make_model, make_replica, train_plain, train_with_rule
 
 settings = pytest.mark.parametrize(
     ("name", "options"),

@@ -16,8 +16,8 @@ import minilayup as lu
 from minilayup import theory
 from minilayup.experiments.trials import expect_divergence
 from minilayup.gossip import Average
-from minilayup.runtime.memory import Memory
-from minilayup.runtime.replica import Replica
+from minilayup.weights.memory import Memory
+from minilayup.weights.replica import Replica
 
 LAYERS = 18
 BETA = 2.0

@@ -15,9 +15,9 @@ from torch import Tensor, nn
 
 from minilayup.course.lessons.checking import simulate
 from minilayup.methods import Method
-from minilayup.runtime.results.result import Result
-from minilayup.runtime.transport import Link
+from minilayup.runtime.comm.transport import Link
 from minilayup.task import Task
+from minilayup.trainer.results.result import Result
 
 
 class Votes(nn.Module):

@@ -14,12 +14,12 @@ from store import round_floats
 import minilayup as lu
 from minilayup.course import small_task
 from minilayup.course.figures.verdict import half_width, interval
-from minilayup.runtime.hooks import Grads
-from minilayup.runtime.replica import Layer
-from minilayup.runtime.results.serialization import replace_non_finite
+from minilayup.display.json_output import replace_non_finite
 from minilayup.runtime.run import Diverged, Run
-from minilayup.runtime.threads import Program
+from minilayup.runtime.scheduling.threads import Program
 from minilayup.runtime.view import View
+from minilayup.weights.hooks import Grads
+from minilayup.weights.replica import Layer
 
 OPTIONS: dict[str, Any] = {"samples": 12_800, "batch_size": 32, "engine": lu.Virtual(), "evaluate_every": 800}
 SHARDINGS = {"skewed": (0.75, 0.65), "alike": (0.0, 0.7)}  # (label skew, target accuracy)

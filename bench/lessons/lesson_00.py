@@ -18,7 +18,7 @@ from store import sample_std, write
 
 import minilayup as lu
 from minilayup import course
-from minilayup.runtime.results.serialization import machine_info
+from minilayup.display.json_output import machine_info
 
 METHODS = [lu.SyncSGD(4), lu.Hogwild(4), lu.LayUp(4)]
 SECONDS = 60.0  # Virtual seconds: 20 batches per worker at 1 s forward and 2 s backward.

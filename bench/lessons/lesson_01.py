@@ -20,8 +20,8 @@ from store import write
 from torch import nn
 
 from minilayup import models, tasks
+from minilayup.display.json_output import machine_info
 from minilayup.experiments.footprint import live_activations
-from minilayup.runtime.results.serialization import machine_info
 
 BATCHES = [16, 64, 256]
 CONTEXT = 32

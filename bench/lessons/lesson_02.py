@@ -17,7 +17,7 @@ import torch
 from store import round_floats, summarize_seeds, write
 
 import minilayup as lu
-from minilayup.runtime.results.serialization import machine_info
+from minilayup.display.json_output import machine_info
 
 BATCH = 16
 LR = 0.02

@@ -22,8 +22,8 @@ import minilayup as lu
 from minilayup import theory
 from minilayup.course import small_task, stored
 from minilayup.course.lessons import lesson_04
+from minilayup.display.json_output import machine_info
 from minilayup.experiments.critical import critical_rate
-from minilayup.runtime.results.serialization import machine_info
 
 WORKERS = 8
 Record = dict[str, Any]

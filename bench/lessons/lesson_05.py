@@ -23,13 +23,13 @@ from torch import Tensor, nn
 
 import minilayup as lu
 from minilayup import models, tasks, theory
+from minilayup.display.json_output import machine_info
 from minilayup.experiments.benchmarks import suite, timing
 from minilayup.experiments.footprint import gradient_memory
 from minilayup.experiments.measure import ages
+from minilayup.host.process_state import seeded
 from minilayup.methods import SGD, Hogwild, Method
-from minilayup.runtime.engines.process_state import seeded
-from minilayup.runtime.replica import trainable
-from minilayup.runtime.results.serialization import machine_info
+from minilayup.weights.replica import trainable
 
 UPDATES = ("block", "layer")
 BITS_BATCHES = 20

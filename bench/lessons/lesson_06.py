@@ -23,10 +23,10 @@ from store import round_floats, write
 import minilayup as lu
 from minilayup import course
 from minilayup.course.figures.forward_backward import ideal, virtual_run
+from minilayup.display.json_output import machine_info
 from minilayup.experiments.footprint import Saved
-from minilayup.runtime.engines.costs import measure
-from minilayup.runtime.results.result import Result
-from minilayup.runtime.results.serialization import machine_info
+from minilayup.runtime.costs import measure
+from minilayup.trainer.results.result import Result
 
 BATCH = 64
 IDLE_CORES = 0.1  # Maximum load from other processes during a timing window.

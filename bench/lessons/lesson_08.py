@@ -22,8 +22,8 @@ from store import round_floats, summarize_seeds, write
 import minilayup as lu
 from minilayup.course import small_task
 from minilayup.course.figures.gossip_steps import exchanges_to_agree
+from minilayup.display.json_output import machine_info
 from minilayup.experiments.compare import TUNING_SEEDS
-from minilayup.runtime.results.serialization import machine_info
 
 WORKERS = 5
 FIGURE_WORKERS = 8

@@ -23,8 +23,8 @@ from store import round_floats, write
 
 import minilayup as lu
 from minilayup.course import small_task
+from minilayup.display.json_output import machine_info
 from minilayup.experiments.compare import best_rate, tune
-from minilayup.runtime.results.serialization import machine_info
 
 METHODS: dict[str, lu.Method] = {
     "sync": lu.SyncSGD(4),

@@ -20,9 +20,9 @@ import torch
 from store import round_floats, sample_std, write
 
 import minilayup as lu
+from minilayup.display.json_output import machine_info
 from minilayup.experiments.flops import count_flops, measured_peak, utilisation
 from minilayup.experiments.trials import Trial, run_all
-from minilayup.runtime.results.serialization import machine_info
 
 WORKERS = 4
 BATCHES = {"gpt": 200, "cnn": 200, "cnn_early": 40}  # Batches per worker.

@@ -21,9 +21,9 @@ from store import round_floats, sample_std, write
 
 import minilayup as lu
 from minilayup.course.resources import stored
+from minilayup.display.json_output import machine_info
 from minilayup.experiments.compare import best_rate, tune
 from minilayup.experiments.footprint import footprint
-from minilayup.runtime.results.serialization import machine_info
 
 METHODS: dict[str, lu.Method] = {  # The figure's methods and some variants.
     **FIGURE_METHODS,

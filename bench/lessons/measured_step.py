@@ -1,6 +1,6 @@
 """A per-layer profile of one SGD step: the duration of each pass and the memory held by saved activations.
 
-Times come from `minilayup.runtime.engines.costs`. Counting activations is slow, so `minilayup.experiments.footprint`
+Times come from `minilayup.runtime.costs`. Counting activations is slow, so `minilayup.experiments.footprint`
 counts them in a separate pass.
 """
 
@@ -20,9 +20,9 @@ from minilayup.data.sampler import Stream
 from minilayup.errors import positive_int
 from minilayup.experiments.flops import count_flops
 from minilayup.experiments.footprint import live_activations
-from minilayup.runtime.engines import costs
-from minilayup.runtime.replica import trainable
+from minilayup.runtime import costs
 from minilayup.task import Task
+from minilayup.weights.replica import trainable
 
 PHASES = ("forward", "backward", "update")
 

@@ -16,10 +16,10 @@ from store import round_floats, sample_std
 
 import minilayup as lu
 from minilayup import theory
+from minilayup.display.json_output import machine_info
 from minilayup.experiments.critical import critical_rate
 from minilayup.experiments.footprint import Saved
 from minilayup.experiments.measure import in_flight
-from minilayup.runtime.results.serialization import machine_info
 
 ENGINE = lu.Virtual(forward=1.0, backward=2.0, jitter=0.3)
 BATCH = 32

@@ -19,9 +19,9 @@ from minilayup.methods import (
     Pipeline,
     SyncPipeline,
 )
-from minilayup.runtime.engines.in_process import Virtual
 from minilayup.task import Task
-from minilayup.train import train
+from minilayup.trainer.engines.in_process import Virtual
+from minilayup.trainer.train import train
 
 SECONDS = 9.0  # One core finishes three batches in this time.
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from minilayup.runtime.results.serialization import format_json, round_floats
+from minilayup.display.json_output import format_json, round_floats
 
 RESULTS = Path(__file__).parents[2] / "data" / "results"
 __all__ = ["RESULTS", "round_floats", "sample_std", "summarize_seeds", "write"]

@@ -14,11 +14,11 @@ from typing import Annotated
 import torch
 import typer
 
+from ..display.table import Table
 from ..errors import ArgumentError, DataError, WorkerLost, choose, number, positive_int, warn
 from ..methods import BY_NAME, PDASGD, GoSGD, LayUp, Method
-from ..runtime.checkpoint.file import DISK_FULL_ERRNOS
-from ..runtime.results.table import Table
 from ..runtime.run import Diverged
+from ..trainer.checkpoint.file import DISK_FULL_ERRNOS
 
 MAX_WIDTH = 120  # Characters per line of a table. Also the width when output is redirected to a file.
 
@@ -94,7 +94,7 @@ def print_table(table: Table) -> None:
 
 def parse_devices(text: str, replicas: int | None = None) -> list[str]:
     """Parse ``--device`` into device names. "gpu" selects all available GPUs, but at most ``replicas``."""
-    from ..runtime.engines.devices import gpus
+    from ..trainer.config.devices import gpus
 
     if text != "gpu":
         return text.split(",")

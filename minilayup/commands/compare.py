@@ -11,7 +11,7 @@ from ..errors import ArgumentError, warn
 from ..experiments import baselines
 from ..experiments.compare import compare as compare_methods
 from ..experiments.comparison import Comparison
-from ..experiments.exchange_rules import compare_exchanges, serialize_sweep
+from ..experiments.paper.exchange_rules import compare_exchanges, serialize_sweep
 from ..experiments.paper.workloads import WORKLOADS
 from ..methods import BY_NAME
 from ..tasks import fashion_mnist

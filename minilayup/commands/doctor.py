@@ -24,9 +24,9 @@ from packaging.version import Version
 
 from .._version import __version__
 from ..experiments.comparison import format_count as pluralize
-from ..runtime.engines.devices import describe_cpu_build, gpus
+from ..host.limits import count_usable_cores, read_available_memory
 from ..runtime.gpu.simulated import is_simulated
-from ..runtime.limits import count_usable_cores, read_available_memory
+from ..trainer.config.devices import describe_cpu_build, gpus
 
 # Version requirements from pyproject.toml. tests/commands/test_doctor.py checks that they match.
 OLDEST_TORCH = "2.10"
@@ -203,7 +203,7 @@ def check_environment() -> Finding:
 def check_data() -> Finding:
     """Check that the bundled Fashion-MNIST subset is present and intact."""
     try:
-        from minilayup.data import load_fashion_mnist
+        from ..data import load_fashion_mnist
 
         load_fashion_mnist()
     except Exception as error:  # Report any failure instead of crashing.

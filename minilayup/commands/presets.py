@@ -9,13 +9,13 @@ from typing import Any
 
 import typer
 
+from ..display.json_output import format_json, machine_info, replace_non_finite, round_floats
 from ..errors import ArgumentError, DataError, choose, positive_int
 from ..experiments import baselines
 from ..experiments.paper import regimes, report, scaling
 from ..experiments.paper.protocol import Protocol, Study
 from ..experiments.paper.rows import PROTOCOL, make_simulated_rows
 from ..experiments.paper.workloads import WORKLOADS, make_workload_rows
-from ..runtime.results.serialization import format_json, machine_info, replace_non_finite, round_floats
 from .common import output_folder, parse_devices, print_table
 
 # The options that each preset accepts. Its other settings are fixed.
@@ -86,7 +86,7 @@ def _run_paper(
 
 def _run_scale(out: Path, cache: Path, workers: int = max(scaling.WORKERS), **changes: Any) -> list[Path]:
     """Measure and draw the fastest method by condition, and the scaling up to ``workers`` workers."""
-    from ..runtime.results import plotting
+    from ..display import plotting
 
     positive_int("workers", workers, at_least=2)
     study = Study(Protocol(**changes), cache)

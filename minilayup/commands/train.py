@@ -10,9 +10,9 @@ import typer
 from .. import rules, tasks
 from ..gossip import EXCHANGES
 from ..methods import BY_NAME
-from ..resume import resume as resume_training
-from ..runtime.results.result import Result
-from ..train import train as run_training
+from ..trainer.results.result import Result
+from ..trainer.resume import resume as resume_training
+from ..trainer.train import train as run_training
 from .common import (
     DEVICE_HELP,
     ENGINE_HELP,
@@ -94,7 +94,7 @@ def train(
     """Train a model with one method and print its learning curve."""
     with plain_errors():
         if workers is None and engine == "torchrun" and not has_one_thread(method):
-            from ..runtime.multinode.rendezvous import Ranks
+            from ..runtime.network.rendezvous import Ranks
 
             workers = Ranks.from_environment().ranks
         if samples is None and seconds is None:

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 
 from matplotlib.figure import Figure as Canvas
 
+from ..display.plotting import DRAW_LOCK, PIXELS_PER_INCH, get_pixel_width, use_style
 from ..errors import ArgumentError
-from ..runtime.results.plotting import DRAW_LOCK, PIXELS_PER_INCH, get_pixel_width, use_style
 
 STYLE = {"axes.spines.top": False, "axes.spines.right": False, "legend.frameon": False}
 

@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..runtime.engines.process_state import preserve_torch_state, seeded
-from ..runtime.results import plotting
+from ..display import plotting
+from ..host.process_state import preserve_torch_state, seeded
 from ..tasks import fashion_mnist
 from .chart import Chart, open_canvas
 

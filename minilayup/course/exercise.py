@@ -29,7 +29,7 @@ from torch.multiprocessing.spawn import ProcessException
 
 from ..errors import ArgumentError, choose
 from ..methods import Method
-from ..runtime.threads import get_thread_frame
+from ..runtime.scheduling.threads import get_thread_frame
 
 # Code in these folders (minilayup, site-packages and the standard library) was not written by the student.
 _FOLDERS = (Path(__file__).parents[1], Path(torch.__file__).parents[1], sysconfig.get_path("stdlib"))

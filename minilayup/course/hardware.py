@@ -17,16 +17,16 @@ from ..data.datasets import CHARACTERS, WINDOW
 from ..errors import ArgumentError, choose, warn
 from ..experiments import simulation
 from ..experiments.comparison import format_count
+from ..host.limits import cores
+from ..host.process_state import preserve_torch_state
 from ..methods import SGD, Method
-from ..runtime.engines.devices import describe_cpu_build, gpus
-from ..runtime.engines.in_process import Virtual
-from ..runtime.engines.process_state import preserve_torch_state
 from ..runtime.gpu.simulated import is_simulated
 from ..runtime.gpu.streams import get_device_name, get_free_memory, synchronize
-from ..runtime.limits import cores
-from ..runtime.results.result import Result
 from ..task import Task
-from ..train import train
+from ..trainer.config.devices import describe_cpu_build, gpus
+from ..trainer.engines.in_process import Virtual
+from ..trainer.results.result import Result
+from ..trainer.train import train
 from .measurements import Measurement, Report, Statistics
 from .resources import alone
 

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 from matplotlib.figure import Figure as Canvas
 
+from ..display.plotting import COLORS
+from ..display.table import Table
 from ..errors import ArgumentError, choose
 from ..runtime.gpu.simulated import is_simulated
-from ..runtime.results.plotting import COLORS
-from ..runtime.results.result import Result
-from ..runtime.results.table import Table
+from ..trainer.results.result import Result
 from .chart import Chart, open_canvas
 
 # Quantity: (name, unit, number format).

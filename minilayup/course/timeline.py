@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 from matplotlib.figure import Figure as Canvas
 from matplotlib.patches import Patch
 
+from ..display.plotting import COLORS, draw_spans
 from ..errors import ArgumentError
 from ..runtime.gpu.simulated import is_simulated
-from ..runtime.results.plotting import COLORS, draw_spans
-from ..runtime.results.result import Result
-from ..runtime.results.trace import Event, Trace
+from ..runtime.scheduling.trace import Event, Trace
+from ..trainer.results.result import Result
 from .chart import Chart, open_canvas
 from .measurements import Measurement
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from ..._version import __version__
+from .._version import __version__
 
 
 def replace_non_finite(value: Any) -> Any:

@@ -17,7 +17,7 @@ from matplotlib.collections import PolyCollection
 from matplotlib.figure import Figure as Canvas
 from matplotlib.lines import Line2D
 
-from ..engines.process_state import is_in_kernel
+from ..host.process_state import is_in_kernel
 
 Position = tuple[float, float]  # (x, y)
 Spans = Iterable[tuple[float, float, float]]  # The (row, start, end) of each bar of a timeline.

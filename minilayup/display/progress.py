@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from threading import RLock
 from typing import Any
 
-from .process_state import is_in_kernel
+from ..host.process_state import is_in_kernel
 
 LOG_INTERVAL = 30.0  # minimum seconds before the first log line and between lines
 

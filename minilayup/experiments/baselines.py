@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from ..display.json_output import format_json, machine_info, round_floats
+from ..host.process_state import preserve_torch_state
 from ..methods import BY_NAME, PDASGD, SGD, BackupSGD, Hogwild, LayUp, Method, SyncSGD
 from ..rules import SGD as SGDRule
-from ..runtime.engines.process_state import preserve_torch_state
-from ..runtime.results.serialization import format_json, machine_info, round_floats
 from ..tasks import fashion_mnist
 from .compare import best_rate
 from .comparison import COLUMN_LEGEND, Comparison, write_csv
@@ -131,7 +131,7 @@ def curves(found: Sweep) -> Figure:
     """Plot mean test accuracy against time on IID data, with one panel per method and one line per slowdown."""
     from matplotlib.figure import Figure
 
-    from ..runtime.results.plotting import draw_curve
+    from ..display.plotting import draw_curve
 
     reference = found.comparisons["IID, equal"]
     names = list(reference.results)
@@ -181,7 +181,7 @@ def write(found: dict[str, Sweep], folder: Path) -> list[Path]:
 
 def _write_report(sweeps: dict[str, Sweep], folder: Path) -> list[Path]:
     """Write baselines.md and its plots, and return their paths."""
-    from ..runtime.results import plotting
+    from ..display import plotting
 
     blocks = ["# Survey of data-parallel methods", *describe_setup()]
     paths = []

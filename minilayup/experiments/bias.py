@@ -18,15 +18,15 @@ from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from ..errors import ArgumentError, positive_int
-from ..methods.base import Method
-from ..runtime.copying import copy_model
-from ..runtime.gradients import GradientTransform
-from ..runtime.hooks import Grads
-from ..runtime.replica import Layer, trainable
-from ..runtime.results.result import Result
+from ..runtime.method import Method
 from ..runtime.view import View
 from ..task import Task
-from ..train import train
+from ..trainer.results.result import Result
+from ..trainer.train import train
+from ..weights.copying import copy_model
+from ..weights.gradients import GradientTransform
+from ..weights.hooks import Grads
+from ..weights.replica import Layer, trainable
 from .measure import instrument
 
 

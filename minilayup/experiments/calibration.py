@@ -10,12 +10,12 @@ from statistics import fmean, median, pstdev
 from typing import Any, NamedTuple
 
 from ..errors import ArgumentError, choose, number, positive_int
+from ..loops.launch import launch
 from ..methods import LayUp, SyncSGD
-from ..runtime.engines.in_process import Virtual
-from ..runtime.loops.launch import launch
-from ..runtime.results.result import Result
 from ..task import Task
-from ..train import train
+from ..trainer.engines.in_process import Virtual
+from ..trainer.results.result import Result
+from ..trainer.train import train
 
 # Options of `train` that change what a batch costs. Calibration sets the others itself.
 COST_OPTIONS = ("rule", "optimizer", "layers", "autocast", "channels_last", "micro_batches", "max_layer_grad_norm")

@@ -11,17 +11,19 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from ..display.progress import progress_bar
 from ..errors import ArgumentError, number, positive_int, warn, with_defaults
-from ..methods.base import Method
 from ..rules import Rule, Schedule
-from ..runtime.engines.devices import check_devices
-from ..runtime.engines.preflight import check_seeds, check_slow
-from ..runtime.engines.progress import progress_bar
-from ..runtime.from_core import METHOD_HINT, resolve_method
-from ..runtime.links import Links
+from ..runtime.comm.links import Links
+from ..runtime.method import Method
 from ..runtime.run import Diverged
-from ..runtime.stragglers import MovingStraggler, Slow
-from ..runtime.validation import (
+from ..runtime.scheduling.stragglers import MovingStraggler, Slow
+from ..task import Task
+from ..trainer.checks.preflight import check_seeds, check_slow
+from ..trainer.config.devices import check_devices
+from ..trainer.from_core import METHOD_HINT, resolve_method
+from ..trainer.train import Engine
+from ..trainer.validation import (
     check_cluster,
     check_target,
     check_task,
@@ -30,8 +32,6 @@ from ..runtime.validation import (
     resolve_evaluation_interval,
     resolve_samples,
 )
-from ..task import Task
-from ..train import Engine
 from .comparison import Comparison
 from .offload import offload
 from .options import (

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ..display.json_output import replace_non_finite, write_json
+from ..display.table import Table
 from ..errors import ArgumentError, Diverged
-from ..resume import parse_engine
-from ..runtime.engines.in_process import Virtual
-from ..runtime.results.result import Result
-from ..runtime.results.serialization import replace_non_finite, write_json
-from ..runtime.results.table import Table
+from ..trainer.engines.in_process import Virtual
+from ..trainer.results.result import Result
+from ..trainer.resume import parse_engine
 from .significance import SIGNIFICANCE_LEVEL, Verdict, compare_with_best, estimate_mean
 
 if TYPE_CHECKING:
@@ -380,7 +380,7 @@ class Comparison:
         """Plot each method's mean test score against "samples", "updates" or "seconds", shading the range of seeds."""
         from matplotlib import pyplot as plt
 
-        from ..runtime.results.plotting import draw_curve
+        from ..display.plotting import draw_curve
 
         first = self.first_run
         if ax is None:

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import ArgumentError, check_type, number, positive_int
-from ..methods.base import Method
 from ..rules import SGD, Rule, Schedule
-from ..runtime.engines.in_process import Virtual
-from ..runtime.engines.preflight import check_seeds
-from ..runtime.from_core import resolve_method
-from ..runtime.results.score import is_target_met
+from ..runtime.method import Method
 from ..runtime.run import Diverged
 from ..task import Task
+from ..trainer.checks.preflight import check_seeds
+from ..trainer.engines.in_process import Virtual
+from ..trainer.from_core import resolve_method
+from ..trainer.results.score import is_target_met
 from .comparison import format_count
 from .trials import Outcome, Trial, expect_divergence, run_all
 

@@ -9,7 +9,7 @@ import math
 from dataclasses import replace
 from statistics import fmean, geometric_mean
 
-from ..runtime.results.table import Table
+from ..display.table import Table
 from .comparison import format_count, format_times
 from .significance import SIGNIFICANCE_LEVEL
 from .sweep import Sweep

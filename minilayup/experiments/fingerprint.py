@@ -26,7 +26,7 @@ import torch
 from torch import Tensor, nn
 
 from ..errors import ArgumentError
-from ..runtime.copying import CompiledForward
+from ..weights.copying import CompiledForward
 from .source_hash import PACKAGE, hash_sources
 
 SCALARS = (type(None), bool, int, float, complex, torch.dtype, torch.device)

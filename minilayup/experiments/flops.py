@@ -13,16 +13,16 @@ import torch
 from torch import nn
 
 from ..data.batches import to_device
+from ..display.json_output import machine_info
 from ..errors import ArgumentError, choose
-from ..runtime.copying import alias_on, copy_model
-from ..runtime.engines import costs
-from ..runtime.engines.costs import Flops
-from ..runtime.engines.process_state import preserve_torch_state
+from ..host.process_state import preserve_torch_state
+from ..runtime import costs
+from ..runtime.costs import Flops
 from ..runtime.gpu.simulated import is_simulated
 from ..runtime.gpu.streams import is_gpu, synchronize
-from ..runtime.results.result import Result
-from ..runtime.results.serialization import machine_info
 from ..task import Task
+from ..trainer.results.result import Result
+from ..weights.copying import alias_on, copy_model
 
 __all__ = ["Flops", "Peak", "Utilisation", "count_flops", "measured_peak", "utilisation"]
 

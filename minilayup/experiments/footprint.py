@@ -19,15 +19,15 @@ from torch.autograd.graph import saved_tensors_hooks
 
 from ..data.batches import get_nbytes, tensors
 from ..errors import check_type
-from ..methods.base import Method
-from ..runtime.copying import address, copy_model
-from ..runtime.engines.in_process import Virtual
-from ..runtime.hooks import Gradients, Grads
-from ..runtime.replica import Layer, trainable
+from ..runtime.method import Method
 from ..runtime.run import Run
 from ..runtime.view import View
 from ..task import Task
-from ..train import train
+from ..trainer.engines.in_process import Virtual
+from ..trainer.train import train
+from ..weights.copying import address, copy_model
+from ..weights.hooks import Gradients, Grads
+from ..weights.replica import Layer, trainable
 from .measure import instrument
 
 

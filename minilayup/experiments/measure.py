@@ -13,13 +13,13 @@ from functools import partial
 from typing import Any
 
 from ..errors import positive_int
-from ..methods.base import Method
-from ..runtime.hooks import Grads
-from ..runtime.replica import Layer
-from ..runtime.results.trace import Event, Trace
+from ..runtime.method import Method
 from ..runtime.run import Run
-from ..runtime.threads import Program
+from ..runtime.scheduling.threads import Program
+from ..runtime.scheduling.trace import Event, Trace
 from ..runtime.view import View
+from ..weights.hooks import Grads
+from ..weights.replica import Layer
 
 GradientCallback = Callable[[View, Layer, Grads], None]
 

@@ -12,9 +12,9 @@ from typing import Any, NoReturn
 import torch
 
 from ..errors import Diverged, warn
-from ..runtime.checkpoint.frozen import LazyState
-from ..runtime.memory import count_bytes
-from ..runtime.results.result import Result
+from ..trainer.checkpoint.frozen import LazyState
+from ..trainer.results.result import Result
+from ..weights.memory import count_bytes
 
 LARGE_MODEL_BYTES = 2**21  # For smaller models, a garbage collection can take longer than the run.
 

@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any
 
 from ..errors import ArgumentError, UnknownArgument, choose, ignore_warnings, warn
-from ..runtime.engines.process_state import SharedContext
-from ..runtime.multinode.engine import Torchrun
-from ..runtime.validation import KEYWORD_HINTS, check_callback
-from ..train import train
+from ..host.process_state import SharedContext
+from ..trainer.torchrun.engine import Torchrun
+from ..trainer.train import train
+from ..trainer.validation import KEYWORD_HINTS, check_callback
 from .comparison import Comparison
 from .trials import Trial
 

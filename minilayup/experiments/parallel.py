@@ -16,11 +16,11 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from ..runtime.engines.children import wait_for_parent_exit
-from ..runtime.engines.shared_payload import PayloadPickler, PayloadUnpickler
-from ..runtime.engines.spawning import get_context, hide_main_module
-from ..runtime.engines.torch_settings import get_torch_settings, set_torch_settings
-from ..runtime.limits import cores
+from ..host.children import wait_for_parent_exit
+from ..host.limits import cores
+from ..host.shared_payload import PayloadPickler, PayloadUnpickler
+from ..host.spawning import get_context, hide_main_module
+from ..host.torch_settings import get_torch_settings, set_torch_settings
 
 
 def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterator[tuple[int, Any]]:

@@ -10,22 +10,22 @@ from typing import Any
 
 import torch
 
+from ..display.table import Table
 from ..errors import ArgumentError, positive_int, warn
 from ..gossip import Exchange
-from ..methods.base import Method
 from ..methods.blockwise.base import BlockwiseMethod
-from ..runtime.engines.costs import BUCKET_BYTES, HostCosts
-from ..runtime.engines.in_process import Virtual
-from ..runtime.links import Link, Links, find_worst_link
-from ..runtime.memory import count_bytes
-from ..runtime.results.score import split_test_set
-from ..runtime.results.table import Table
-from ..runtime.results.trace import Event, Trace
+from ..runtime.comm.links import Link, Links, find_worst_link
+from ..runtime.costs import BUCKET_BYTES, HostCosts
+from ..runtime.method import Method
 from ..runtime.run import Run
-from ..runtime.stragglers import Slow
+from ..runtime.scheduling.stragglers import Slow
+from ..runtime.scheduling.trace import Event, Trace
 from ..runtime.view import AUXILIARY, INPUT_GRADIENTS
 from ..task import Task
-from ..train import initialize_model, train
+from ..trainer.engines.in_process import Virtual
+from ..trainer.results.score import split_test_set
+from ..trainer.train import initialize_model, train
+from ..weights.memory import count_bytes
 from .compare import name_methods, resolve_stragglers, trial
 from .options import expect_skipped_sends
 from .stand_in import Model, make_profile, make_stand_in, merge_layers, narrow_resnet

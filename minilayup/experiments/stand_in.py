@@ -11,11 +11,11 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from ..errors import ArgumentError
-from ..runtime.engines.costs import layer_costs, resolve_cost
-from ..runtime.memory import count_bytes
-from ..runtime.replica import trainable
+from ..runtime.costs import layer_costs, resolve_cost
 from ..task import Task
-from ..train import initialize_model
+from ..trainer.train import initialize_model
+from ..weights.memory import count_bytes
+from ..weights.replica import trainable
 
 STAND_IN_BYTES = 2**18  # Large enough that rounding each layer to whole elements does not matter.
 

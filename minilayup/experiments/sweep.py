@@ -12,10 +12,10 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
+from ..display.json_output import machine_info, replace_non_finite, write_json
+from ..display.table import Table
 from ..errors import ArgumentError, check_type
-from ..methods.base import Method
-from ..runtime.results.serialization import machine_info, replace_non_finite, write_json
-from ..runtime.results.table import Table
+from ..runtime.method import Method
 from ..task import Task
 from .compare import COMPARE_DEFAULTS, Experiment, choose_defaults
 from .comparison import Comparison, format_count, format_times, log_time, write_csv
@@ -95,7 +95,7 @@ class Sweep:
         from matplotlib.figure import Figure
         from matplotlib.ticker import LogLocator, NullFormatter
 
-        from ..runtime.results.plotting import COLORS
+        from ..display.plotting import COLORS
 
         names = self._list_methods()
         figure = Figure(figsize=(2.0 + 1.5 * len(self.comparisons), 2.0 + 0.22 * len(names)), layout="constrained")

@@ -22,18 +22,18 @@ from typing import Any, TypeVar
 
 import torch
 
+from ..display.json_output import machine_info, replace_non_finite
 from ..errors import DataError, choose, ignore_warnings, warn
-from ..methods.base import Method
+from ..host.children import make_temporary_folder
+from ..host.process_state import RNG_LOCK, seeded
 from ..methods.serialization import serialize
-from ..runtime.engines.children import make_temporary_folder
-from ..runtime.engines.in_process import Virtual
-from ..runtime.engines.process_state import RNG_LOCK, seeded
-from ..runtime.results.result import Result
-from ..runtime.results.serialization import machine_info, replace_non_finite
+from ..runtime.method import Method
 from ..runtime.run import Diverged
-from ..runtime.stragglers import MovingStraggler
+from ..runtime.scheduling.stragglers import MovingStraggler
 from ..task import Task
-from ..train import ENGINES, Engine, initialize_model, train
+from ..trainer.engines.in_process import Virtual
+from ..trainer.results.result import Result
+from ..trainer.train import ENGINES, Engine, initialize_model, train
 from .fingerprint import fingerprint
 from .offload import release_state
 from .parallel import load_in_pool, map_in_processes, save_for_pool

@@ -17,9 +17,9 @@ from typing import Any
 
 from .. import methods, rules
 from ..errors import ArgumentError, Diverged
-from ..methods.base import Method
-from ..runtime.results.result import Result
+from ..runtime.method import Method
 from ..task import Task
+from ..trainer.results.result import Result
 from .trials import Outcome, Trial, expect_divergence, run_groups
 
 DEFAULT_RULE = rules.SGD(lr=0.1)

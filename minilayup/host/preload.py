@@ -1,13 +1,13 @@
 """The imports of the fork server, which its children inherit instead of spending seconds on them.
 
+Importing this module also imports minilayup itself, and with it the code that workers run.
+
 Nothing here may initialize a GPU, or even call ``torch.cuda.is_available()``. A forked child could then not use it.
 """
 
 import tempfile
 from contextlib import suppress
 from importlib import import_module
-
-import_module(".worker", __package__)
 
 # DDP and torch.optim import this on first use. It creates a cache folder, for which it needs write access and a user
 # name. Without them, only a child that needs the module should fail, which it does when it repeats the import.

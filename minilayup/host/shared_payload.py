@@ -25,8 +25,8 @@ from torch import Tensor, nn
 from torch.storage import TypedStorage, UntypedStorage
 from torch.utils.hooks import RemovableHandle
 
-from ...errors import SetupError
-from ..memory import ALIGNMENT, align
+from ..errors import SetupError
+from ..weights.memory import ALIGNMENT, align
 from .code_pickler import CodePickler
 from .torch_settings import get_torch_settings, set_torch_settings
 

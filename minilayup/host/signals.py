@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from ...errors import warn
+from ..errors import warn
 
 
 class DeferredSignals:

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 import torch
 import torch.multiprocessing as mp
 
-from ...core.gpu import is_gpu
-from ...errors import ArgumentError
+from ..core.gpu import is_gpu
+from ..errors import ArgumentError
 from .children import make_temporary_folder
 from .code_pickler import is_script_importable
 from .process_state import inherit_environment
@@ -29,7 +29,7 @@ from .shared_payload import ChildPickler, PayloadPickler
 
 SHARED_MEMORY = "/dev/shm"
 MIN_FREE_DISK_BYTES = 2**24
-PRELOAD = ["minilayup.runtime.engines.preload"]
+PRELOAD = ["minilayup.host.preload"]
 # PyTorch's initial seed in the process engine's workers, which import the script again after each checkpoint. This
 # process's own seed would make them repeat the numbers that it has drawn.
 CHILD_SEED = secrets.randbits(63)

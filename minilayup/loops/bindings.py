@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ..copying import with_own_storage
-from ..memory import is_compatible
-from ..replica import Layer, Replica
+from ..weights.copying import with_own_storage
+from ..weights.memory import is_compatible
+from ..weights.replica import Layer, Replica
 
 HOW_TO_CHANGE = (  # The advice of `minilayup.layup` for a mismatch.
     "Exit the context, change the model on every rank and enter a new context. A parameter that is trainable on entry "

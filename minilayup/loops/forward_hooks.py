@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules import module as torch_module
 
-from ...data.batches import tensors
+from ..data.batches import tensors
 
 # Compiled code depends on the keys of the global hooks. PyTorch's functions for registering them choose new keys each
 # time, so every context would compile again. These are the tables that those functions fill.

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 from torch.amp import GradScaler
 
-from ...data.batches import tensors
-from ...errors import ArgumentError
-from ..gradients import LossScale
-from ..hooks import leaves
-from ..memory import Memory
+from ..data.batches import tensors
+from ..errors import ArgumentError
+from ..weights.gradients import LossScale
+from ..weights.hooks import leaves
+from ..weights.memory import Memory
 
 _ACTIVE: dict[GradScaler, GradScalerAdapter] = {}  # The scalers of all open contexts.
 

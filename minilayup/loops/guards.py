@@ -15,7 +15,7 @@ from torch.nn.utils import clip_grad_value_
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from ..engines.process_state import SharedContext
+from ..host.process_state import SharedContext
 from .grad_scaler import GradScalerGuard
 from .loop_checks import LoopChecks, get_parameters
 

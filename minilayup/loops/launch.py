@@ -21,12 +21,12 @@ import torch
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.multiprocessing.spawn import ProcessExitedException, start_processes
 
-from ...errors import WorkerLost, positive_int
-from ..engines.children import is_running, make_temporary_folder, signal_group, wait_for_parent_exit
-from ..engines.process_state import LOOPBACK, LOOPBACK_INTERFACES, reset_start_method
-from ..engines.shared_payload import SharedPayload
-from ..engines.signals import DeferredSignals
-from ..engines.spawning import (
+from ..errors import WorkerLost, positive_int
+from ..host.children import is_running, make_temporary_folder, signal_group, wait_for_parent_exit
+from ..host.process_state import LOOPBACK, LOOPBACK_INTERFACES, reset_start_method
+from ..host.shared_payload import SharedPayload
+from ..host.signals import DeferredSignals
+from ..host.spawning import (
     START_LOCK,
     StartArgument,
     check_importable,
@@ -173,7 +173,7 @@ def _run_rank(
     fork_seed: int | None,
 ) -> None:
     """Set up a child process as torchrun would, call the user's function and save its return value."""
-    from ..multinode.rendezvous import Ranks  # Deferred because it loads ZeroMQ.
+    from ..runtime.network.rendezvous import Ranks  # Deferred because it loads ZeroMQ.
 
     if has_own_session:
         os.setsid()  # Otherwise Ctrl-C would arrive twice, from the terminal and the parent, and interrupt the save.

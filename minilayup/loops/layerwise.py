@@ -17,15 +17,15 @@ from torch import Tensor, nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
-from ...errors import ArgumentError, DataError, check_type, choose, positive_int, warn
-from ...optimizers import resolve_optimizer
-from ...rules import Rule, Schedule
-from ..gradients import GradientTransform, resolve_max_norm
-from ..hooks import Gradients, Grads
-from ..memory import Memory, is_compatible
-from ..model_checks import check_model
-from ..replica import Replica, trainable
+from ..errors import ArgumentError, DataError, check_type, choose, positive_int, warn
+from ..optimizers import resolve_optimizer
+from ..rules import Rule, Schedule
 from ..schedules import get_multiplier, resolve_schedule
+from ..weights.gradients import GradientTransform, resolve_max_norm
+from ..weights.hooks import Gradients, Grads
+from ..weights.memory import Memory, is_compatible
+from ..weights.model_checks import check_model
+from ..weights.replica import Replica, trainable
 from .bindings import InPlaceReplica, ParameterBindings, ParameterState, copy_optimizer_state
 from .forward_hooks import ForwardHooks
 from .grad_scaler import GradScalerAdapter
@@ -73,7 +73,7 @@ class layerwise:
         batch_size: Samples per optimizer step. Only the schedule uses it.
         micro_batches: Calls of ``backward()`` per optimizer step. Gradients are summed, as in PyTorch, so divide each
             loss yourself.
-        layers: How parameters are grouped into layers. See `minilayup.runtime.replica.trainable`.
+        layers: How parameters are grouped into layers. See `minilayup.weights.replica.trainable`.
         optimizer: A ``torch.optim`` optimizer, a list of them, a class, or a function that creates them from the model.
             The context steps these very objects, so you can use their ``state_dict()`` and your own scheduler.
         scheduler: Function of ``(optimizer)`` or ``(optimizer, steps)`` that returns a ``torch.optim`` scheduler, which

@@ -16,18 +16,18 @@ from torch import nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
-from ...errors import ArgumentError, check_type, number, positive_int
-from ...gossip import make_worker_rng
-from ...methods.layup import LayUp
-from ...optimizers.schedulers import Scheduled
-from ...rules import Rule, Schedule
-from ..flattening import disable_flattening
-from ..gpu.streams import select_device, wait_for
-from ..hooks import Grads
-from ..model_checks import reject_mps
-from ..multinode.serialization import name_weights
-from ..replica import Replica, device_of, trainable
-from ..transport import warn_about_skipped_sends
+from ..errors import ArgumentError, check_type, number, positive_int
+from ..gossip import make_worker_rng
+from ..methods.layup import LayUp
+from ..optimizers.schedulers import Scheduled
+from ..rules import Rule, Schedule
+from ..runtime.comm.transport import warn_about_skipped_sends
+from ..runtime.gpu.streams import select_device, wait_for
+from ..runtime.network.named_weights import name_weights
+from ..weights.flattening import disable_flattening
+from ..weights.hooks import Grads
+from ..weights.model_checks import reject_mps
+from ..weights.replica import Replica, device_of, trainable
 from .bindings import HOW_TO_CHANGE
 from .layerwise import _OPEN_CONTEXTS, layerwise
 from .loop_checks import observe_ddp
@@ -86,7 +86,7 @@ class layup(layerwise):
         schedule: Function from the number of samples seen by this rank to a learning rate multiplier.
         batch_size: Samples per optimizer step on this rank. Required with ``schedule``.
         micro_batches: Calls of ``backward()`` per optimizer step. Gradients are summed.
-        layers: How parameters are grouped into layers. See `minilayup.runtime.replica.trainable`. With
+        layers: How parameters are grouped into layers. See `minilayup.weights.replica.trainable`. With
             ``update="step"``, the built-in exchange rules send whole layers together, in buckets of about 4 MiB.
         optimizer: This rank's ``torch.optim`` optimizer, in any form that `layerwise` takes.
         scheduler: Function that creates a ``torch.optim`` scheduler, which follows this rank's steps.
@@ -132,7 +132,7 @@ class layup(layerwise):
         max_layer_grad_norm: float | None = None,
         scaler: GradScaler | None = None,
     ) -> None:
-        from ..multinode.handshake import WEIGHT_ORDER  # Both are deferred because they load ZeroMQ.
+        from ..runtime.network.handshake import WEIGHT_ORDER  # Both are deferred because they load ZeroMQ.
         from .peer_group import PeerGroup
 
         options: dict[str, Any] = {  # The options of the modes that update inside backward().

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ...errors import ArgumentError, warn
-from ..engines.process_state import SharedContext
-from ..model_checks import warn_about_evaluation_mode
+from ..errors import ArgumentError, warn
+from ..host.process_state import SharedContext
+from ..weights.model_checks import warn_about_evaluation_mode
 
 SKIPPED_STEP = (
     "A backward pass has trained parameters whose optimizer the loop did not step, as a generator's loss does to a "

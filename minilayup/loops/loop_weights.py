@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from ..replica import Layer
+from ..weights.replica import Layer
 from .bindings import Binding
 
 

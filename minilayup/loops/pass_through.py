@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 
 from torch import Tensor, nn
 
-from ...errors import ArgumentError
-from ..hooks import leaves
+from ..errors import ArgumentError
+from ..weights.hooks import leaves
 
 ADVICE = (
     "To train only the upstream model, as in a generator's step, call requires_grad_(False) on this model while you "

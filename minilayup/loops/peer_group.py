@@ -15,24 +15,24 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.constants import default_pg_timeout
 
-from ...core.batches import to_device
-from ...errors import ArgumentError, Diverged
-from ...gossip import Exchange
-from ...methods.serialization import serialize
-from ..clocks import RealClock
-from ..engines.process_state import LOOPBACK
-from ..gpu.streams import SideStreams, synchronize
-from ..memory import Memory
-from ..multinode.handshake import synchronize_ranks
-from ..multinode.mesh import Mesh
-from ..multinode.rendezvous import TOKEN_BYTES, Ranks, connect_ranks, find_local_address
-from ..multinode.serialization import find_differences, hash_by_name, name_weights
-from ..multinode.sockets import Frame, FrameType, Listener
-from ..multinode.transport import MeshTransport
-from ..replica import Layer, Replica, find_statistics
-from ..results.snapshot import Snapshot, mean_layers
-from .counter import SharedCounters
-from .liveness import Liveness
+from ..core.batches import to_device
+from ..errors import ArgumentError, Diverged
+from ..gossip import Exchange
+from ..host.process_state import LOOPBACK
+from ..methods.serialization import serialize
+from ..runtime.gpu.streams import SideStreams, synchronize
+from ..runtime.network.counter import SharedCounters
+from ..runtime.network.handshake import synchronize_ranks
+from ..runtime.network.liveness import Liveness
+from ..runtime.network.mesh import Mesh
+from ..runtime.network.named_weights import find_differences, hash_by_name, name_weights
+from ..runtime.network.rendezvous import TOKEN_BYTES, Ranks, connect_ranks, find_local_address
+from ..runtime.network.sockets import Frame, FrameType, Listener
+from ..runtime.network.transport import MeshTransport
+from ..runtime.scheduling.clocks import RealClock
+from ..weights.memory import Memory
+from ..weights.replica import Layer, Replica, find_statistics
+from ..weights.snapshot import Snapshot, mean_layers
 
 START_TIMEOUT = default_pg_timeout.total_seconds()  # One rank may validate or save while the others wait.
 

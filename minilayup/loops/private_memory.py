@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor, nn
 
-from ..engines.shared_payload import identify_shared_memory
-from ..multinode.mesh import Mesh
+from ..host.shared_payload import identify_shared_memory
+from ..runtime.network.mesh import Mesh
 
 
 def copy_common_memory(model: nn.Module, mesh: Mesh) -> None:

@@ -23,8 +23,8 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 from tqdm import tqdm
 
-from ...errors import ArgumentError, positive_int
-from ..engines.process_state import preserve_global_state
+from ..errors import ArgumentError, positive_int
+from ..host.process_state import preserve_global_state
 
 if TYPE_CHECKING:
     from .peer_group import PeerGroup

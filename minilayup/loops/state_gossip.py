@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ..multinode.serialization import name_weights
-from ..multinode.sockets import Frame, FrameType
-from ..packing import pack, unpack
+from ..host.packing import pack, unpack
+from ..runtime.network.named_weights import name_weights
+from ..runtime.network.sockets import Frame, FrameType
 from .step_transport import has_exploded
 from .torch_optimizers import get_inner_optimizers
 

@@ -37,14 +37,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from ...data.batches import tensors
-from ...errors import ArgumentError, warn
-from ...gossip import EXCHANGES, Exchange
-from ...rules import Rule
-from ..memory import count_bytes
-from ..model_checks import check_model
-from ..multinode.serialization import name_weights
-from ..replica import Layer, Replica, trainable
+from ..data.batches import tensors
+from ..errors import ArgumentError, warn
+from ..gossip import EXCHANGES, Exchange
+from ..rules import Rule
+from ..runtime.network.named_weights import name_weights
+from ..weights.memory import count_bytes
+from ..weights.model_checks import check_model
+from ..weights.replica import Layer, Replica, trainable
 from .bindings import HOW_TO_CHANGE, find_mismatch
 from .loop_checks import DDP_WRAPPER, OUTSIDE_MODEL, SHARDED_OPTIMIZER, get_parameters, observe_ddp
 from .loop_weights import LoopWeights, compute_norm

@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..gpu.streams import SideStreams, Streams, wait_for
-from ..multinode.sockets import Frame, FrameType
-from ..multinode.transport import MeshTransport
-from ..replica import Layer
+from ..runtime.gpu.streams import SideStreams, Streams, wait_for
+from ..runtime.network.sockets import Frame, FrameType
+from ..runtime.network.transport import MeshTransport
+from ..weights.replica import Layer
 from .loop_weights import compute_norm
 
 EXPLOSION_RATIO = 1000  # Between the norms of a layer's merges and weights. Ranks that train together stay far below.

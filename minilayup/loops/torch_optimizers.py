@@ -13,13 +13,13 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ...errors import warn
-from ...optimizers import capture_optimizers, create_optimizers, create_scheduler
-from ...optimizers.describe import fingerprint
-from ...optimizers.torch_rule import TorchRule
-from ...rules import Rule
-from ..memory import Memory
-from ..replica import Layer
+from ..errors import warn
+from ..optimizers import capture_optimizers, create_optimizers, create_scheduler
+from ..optimizers.describe import fingerprint
+from ..optimizers.torch_rule import TorchRule
+from ..rules import Rule
+from ..weights.memory import Memory
+from ..weights.replica import Layer
 
 Groups = dict[int, list[Tensor]]  # Some of an optimizer's parameters, by the index of their parameter group.
 

@@ -7,7 +7,7 @@ Where the text of a paper was unavailable, the method's docstring says which par
 To add a method, subclass `Method`. To export it and offer it on the command line, add it to ``__all__`` and `BY_NAME`.
 """
 
-from .base import Method
+from ..runtime.method import Method
 from .baselines.ad_psgd import ADPSGD
 from .baselines.backup_sgd import BackupSGD
 from .baselines.co2 import CO2

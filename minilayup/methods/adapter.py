@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, cast
 
 from .. import core
+from ..runtime.method import Method
 from ..runtime.run import Run
-from .base import Method
 
 
 class RunAdapter:

@@ -12,12 +12,12 @@ from .. import core
 from ..core.gossip import draw_peer
 from ..errors import choose, number, positive_int
 from ..gossip import EXCHANGES, Exchange
-from ..runtime.replica import Layer
+from ..runtime.method import Method
 from ..runtime.run import Run
-from ..runtime.threads import Program
+from ..runtime.scheduling.threads import Program
 from ..topology import choose_peer, find_peers
+from ..weights.replica import Layer
 from .adapter import adapt
-from .base import Method
 
 if TYPE_CHECKING:
     import networkx

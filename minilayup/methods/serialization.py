@@ -13,8 +13,8 @@ import numpy as np
 
 from .. import rules
 from ..errors import ArgumentError, DataError
-from ..runtime.links import Link
-from ..runtime.stragglers import MovingStraggler
+from ..runtime.comm.links import Link
+from ..runtime.scheduling.stragglers import MovingStraggler
 from . import BY_NAME
 
 SERIALIZABLE_CLASSES: dict[str, type[Any]] = {

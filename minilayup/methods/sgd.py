@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 from .. import core
 from ..errors import choose
+from ..runtime.method import Method
 from ..runtime.run import Run
-from ..runtime.threads import Program
+from ..runtime.scheduling.threads import Program
 from .adapter import adapt
-from .base import Method
 
 
 @dataclass(frozen=True)

@@ -22,8 +22,8 @@ from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau
 
 from ..errors import ArgumentError, check_type, number
 from ..rules import Rule
-from ..runtime.memory import Memory
-from ..runtime.replica import Layer
+from ..weights.memory import Memory
+from ..weights.replica import Layer
 from .blueprint import Blueprint, Options, get_arguments, get_options
 from .describe import fingerprint
 from .torch_rule import TorchRule

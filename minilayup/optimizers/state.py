@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from ..errors import ArgumentError
-from ..runtime.memory import Memory
+from ..weights.memory import Memory
 
 # Checkpoints store positions in this tuple, counted from 1. A bool is also an int, so it comes first.
 TYPES: tuple[Any, ...] = (Tensor, dict, list, tuple, bool, int, float, type(None), str, torch.dtype)

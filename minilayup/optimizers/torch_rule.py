@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.utils._pytree import KeyPath, tree_leaves, tree_map_with_path
 
 from ..rules import Rule, match_layout
-from ..runtime.memory import Memory
-from ..runtime.replica import Layer
+from ..weights.memory import Memory
+from ..weights.replica import Layer
 from .blueprint import Blueprint, Member
 from .describe import describe
 from .state import Entry, unpack_state

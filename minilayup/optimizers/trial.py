@@ -14,8 +14,8 @@ from torch.optim import Optimizer
 from torch.utils._pytree import KeyPath, tree_leaves, tree_leaves_with_path, tree_map_only
 
 from ..errors import ArgumentError
-from ..runtime.engines.process_state import RNG_LOCK
-from ..runtime.memory import Memory
+from ..host.process_state import RNG_LOCK
+from ..weights.memory import Memory
 from .blueprint import Blueprint, Member, cannot_split, get_attributes, get_options
 from .describe import describe
 from .state import Entry, get_layout, unpack_state

@@ -1,1 +1,1 @@
-"""Everything that executes a method: engines, GPU support, communication, checkpoints and results."""
+"""What a method calls while it trains: `Run` and `View`, on top of clocks, GPU streams and communication."""

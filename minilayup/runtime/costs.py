@@ -13,10 +13,10 @@ import numpy as np
 import torch
 from torch import nn
 
-from ...errors import ArgumentError, choose
-from ...task import Task
-from ..copying import copy_model
-from ..replica import trainable
+from ..errors import ArgumentError, choose
+from ..task import Task
+from ..weights.copying import copy_model
+from ..weights.replica import trainable
 
 # The sizes of DDP's first bucket and of its other buckets. "torch" has DistributedDataParallel's defaults.
 BUCKET_BYTES = {"layer": (0, 0), "torch": (2**20, 25 * 2**20)}

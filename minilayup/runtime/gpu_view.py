@@ -12,10 +12,10 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from ...core import gpu as core
-from ..budget import Batch
-from ..view import View
-from .streams import SideStreams, Streams, get_device_module, record_completion
+from ..core import gpu as core
+from .gpu.streams import SideStreams, Streams, get_device_module, record_completion
+from .scheduling.budget import Batch
+from .view import View
 
 
 class Launches:

@@ -9,9 +9,9 @@ from functools import partial
 
 from ..errors import format_plain_attributes
 from ..gossip import Average, Exchange
-from ..runtime.replica import Replica
-from ..runtime.run import Run
-from ..runtime.threads import Program
+from ..weights.replica import Replica
+from .run import Run
+from .scheduling.threads import Program
 
 
 class Method(ABC):

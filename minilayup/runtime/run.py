@@ -19,29 +19,29 @@ from ..errors import ArgumentError, SetupError, warn
 from ..errors import Diverged as Diverged
 from ..gossip import make_worker_rng
 from ..rules import Rule, Schedule
+from ..schedules import get_multiplier
 from ..task import Task
 from ..topology import OtherWorkers
-from .budget import Batch, Budget, find_next_evaluation
-from .copying import copy_model, lazy_clone
-from .gradients import GradientTransform, LossScale
-from .hooks import Grads
-from .links import SERVER, Links
-from .memory import Memory, count_bytes
+from ..weights.copying import copy_model, lazy_clone
+from ..weights.gradients import GradientTransform, LossScale
+from ..weights.hooks import Grads
+from ..weights.memory import Memory, count_bytes
+from ..weights.replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
+from .comm.links import SERVER, Links
+from .comm.transport import Transport
 from .model_state.tracking import ModelStates
-from .queues import Queue
-from .replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
-from .schedules import get_multiplier
-from .threads import Clock
+from .scheduling.budget import Batch, Budget, find_next_evaluation
+from .scheduling.queues import Queue
+from .scheduling.threads import Clock
 from .traits import Traits
-from .transport import Transport
 from .view import NoLock, Observer, View
 
 if TYPE_CHECKING:  # The engine supplies the collectives and the trace.
     from .comm.collectives import Collectives, MaybeTensor, Steps
     from .comm.pending import Reduction
     from .comm.push import Push
-    from .engines.costs import HostCosts
-    from .results.trace import Trace
+    from .costs import HostCosts
+    from .scheduling.trace import Trace
 
 
 def _noop() -> None:
@@ -58,7 +58,7 @@ def reject_global_clipping(method: object) -> NoReturn:
 
 @dataclass(frozen=True, match_args=False)  # Makes the fields read-only, so that a frozen dataclass conforms.
 class RunConfig(Protocol):
-    """The fields of `minilayup.runtime.plan.Plan` that a run and its method read.
+    """The fields of `minilayup.trainer.config.plan.Plan` that a run and its method read.
 
     This is a protocol because `Plan` depends on `Method`, which depends on `Run`.
     """
@@ -88,7 +88,7 @@ class Run:
     """The state of one training run, and the operations that a method's threads perform on it.
 
     Methods do not construct a run. `minilayup.train` validates its arguments into a `Plan` and calls an engine. The
-    engine constructs the run in `minilayup.runtime.engines.assembly`, passes it to `Method.programs`, and runs the
+    engine constructs the run in `minilayup.trainer.engines.assembly`, passes it to `Method.programs`, and runs the
     returned `Program` objects on its clock. With ``trace=True``, the default, it uses a subclass that also records each
     `write` and `put`.
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True)
 class Traits:
-    """The properties of a model that `minilayup.runtime.engines.probe` has observed on a trial batch.
+    """The properties of a model that `minilayup.trainer.checks.probe` has observed on a trial batch.
 
     Attributes:
         unused: Names of the trainable parameters that the loss does not depend on.

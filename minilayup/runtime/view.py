@@ -12,12 +12,12 @@ from torch import Tensor, nn
 from ..core import view as core
 from ..data.batches import split
 from ..errors import SetupError
-from .budget import Batch
-from .copying import copy_model
-from .gradients import GradientTransform
-from .hooks import Gradients, Grads
-from .replica import Layer, Replica
-from .threads import Program
+from ..weights.copying import copy_model
+from ..weights.gradients import GradientTransform
+from ..weights.hooks import Gradients, Grads
+from ..weights.replica import Layer, Replica
+from .scheduling.budget import Batch
+from .scheduling.threads import Program
 
 # Kinds of pass other than "forward" and "backward". Traces store these strings.
 AUXILIARY = "beside"  # An auxiliary computation, such as a local loss.
@@ -41,7 +41,7 @@ class NoLock(nullcontext[None]):
 class Observer:
     """Callbacks around the forward and backward passes of a `View`. This base class does nothing.
 
-    The subclasses in `minilayup.runtime.results.observers` advance virtual time, slow down stragglers, record the trace
+    The subclasses in `minilayup.trainer.results.observers` advance virtual time, slow down stragglers, record the trace
     and check the loss.
     """
 

@@ -4,7 +4,7 @@ Each worker is a thread with a copy of the model, its replica. There is no serve
 ``optimizer.step()``. As soon as the backward pass has computed a layer's gradient, that layer is updated and averaged
 with the same layer of another replica. The pass then continues with the preceding layers.
 
-    python minilayup/one_page.py
+    python minilayup/standalone/one_page.py
 
 The method is reconstructed from the abstract of Fokam et al., arXiv 2410.05985. `minilayup.methods.layup` implements
 the same algorithm with options for experiments.

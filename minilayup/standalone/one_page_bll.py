@@ -3,7 +3,7 @@
 The model is split into blocks with one thread each, and no gradient flows between blocks. Instead, a small feedback
 layer maps each label to a target direction in the block's output, and the block learns to align its output with it.
 
-    python minilayup/one_page_bll.py
+    python minilayup/standalone/one_page_bll.py
 
 This is the simplest form of the method by Kappel, Nazeer, Fokam, Mayr and Subramoney, arXiv 2305.14974.
 `minilayup.methods.blockwise.bll` has the other variants and says which parts come from the paper.

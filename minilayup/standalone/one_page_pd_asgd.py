@@ -3,7 +3,7 @@
 Forward threads and backward threads share one set of weights and are connected by a queue. There is no lock and no
 ``optimizer.step()``. Each layer is updated as soon as its gradient is ready, even while other threads are reading it.
 
-    python minilayup/one_page_pd_asgd.py
+    python minilayup/standalone/one_page_pd_asgd.py
 
 The method is by Fokam, Nazeer et al., arXiv 2410.05985, versions 1 to 3. `minilayup.methods.pd_asgd` implements the
 same algorithm with options for experiments, and says which parts are reconstructed.

@@ -1,6 +1,6 @@
 """PD-ASGD on two or three GPUs, in plain PyTorch: forward passes on the first, and backward passes on the others.
 
-    python minilayup/one_page_pd_asgd_gpus.py
+    python minilayup/standalone/one_page_pd_asgd_gpus.py
 
 The placement follows the authors' rebuttal (Fokam, Nazeer et al., arXiv 2410.05985, version 1): one process, the whole
 model on each GPU, and updates without a lock. How the activations reach the backward GPU is our reconstruction.

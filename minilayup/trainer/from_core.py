@@ -19,17 +19,17 @@ from ..core.all_reduce import Bucket
 from ..core.threads import ThreadFunction
 from ..core.view import Loss
 from ..errors import ArgumentError, SetupError, check_type, choose, number, positive_int
-from ..methods.base import Method
+from ..host.process_state import RNG_LOCK, seeded
+from ..runtime.method import Method
+from ..runtime.run import Run
+from ..runtime.scheduling.budget import Batch
+from ..runtime.scheduling.threads import Program
+from ..runtime.view import View
 from ..task import Task
-from .budget import Batch
-from .engines.custom_state import walk
-from .engines.process_state import RNG_LOCK, seeded
-from .hooks import Grads
-from .model_checks import check_model
-from .replica import Layer, Replica
-from .run import Run
-from .threads import Program
-from .view import View
+from ..weights.hooks import Grads
+from ..weights.model_checks import check_model
+from ..weights.replica import Layer, Replica
+from .checks.custom_state import walk
 
 METHOD_HINT = "a training method, such as minilayup.LayUp(workers=2) or minilayup.FromCore(function, workers=2)"
 

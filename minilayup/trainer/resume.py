@@ -12,33 +12,33 @@ from typing import Any
 import torch
 from torch import nn
 
-from .errors import DIVERGENCE_ADVICE, ArgumentError, DataError, answering, check_type, choose, warn
-from .methods.base import Method
-from .methods.serialization import deserialize
-from .rules import Rule, Schedule
-from .runtime import validation
-from .runtime.budget import Budget
-from .runtime.checkpoint.config import deserialize_plan, make_task
-from .runtime.checkpoint.frozen import LazyState, defer_frozen_weights
-from .runtime.checkpoint.restart import get_saved_settings, is_budget_spent, read_run
-from .runtime.checkpoint.weights import build_state_dict, describe_model, restore_frozen_weights
-from .runtime.clocks import RealClock, VirtualClock
-from .runtime.engines.assembly import Assembly
-from .runtime.engines.devices import select_devices
-from .runtime.engines.in_process import Threads
-from .runtime.engines.process_state import RNG_LOCK, seeded
-from .runtime.engines.processes import Processes
-from .runtime.engines.segments import Segment
-from .runtime.engines.watch import Watch
-from .runtime.from_core import resolve_method
-from .runtime.gpu.formats import model_to_channels_last
-from .runtime.multinode.engine import Torchrun, report_startup_errors
-from .runtime.plan import Plan
-from .runtime.replica import get_frozen_parameters
-from .runtime.results.evaluate import EvaluationCallback
-from .runtime.results.result import Result
-from .runtime.results.score import is_target_met
-from .task import Task
+from ..errors import DIVERGENCE_ADVICE, ArgumentError, DataError, answering, check_type, choose, warn
+from ..host.process_state import RNG_LOCK, seeded
+from ..methods.serialization import deserialize
+from ..rules import Rule, Schedule
+from ..runtime.gpu.formats import model_to_channels_last
+from ..runtime.method import Method
+from ..runtime.scheduling.budget import Budget
+from ..runtime.scheduling.clocks import RealClock, VirtualClock
+from ..task import Task
+from ..weights.replica import get_frozen_parameters
+from . import validation
+from .checkpoint.frozen import LazyState, defer_frozen_weights
+from .checkpoint.restart import get_saved_settings, is_budget_spent, read_run
+from .checkpoint.weights import build_state_dict, describe_model, restore_frozen_weights
+from .config.devices import select_devices
+from .config.plan import Plan
+from .config.serialization import deserialize_plan, make_task
+from .engines.assembly import Assembly
+from .engines.in_process import Threads
+from .engines.processes import Processes
+from .engines.segments import Segment
+from .engines.watch import Watch
+from .from_core import resolve_method
+from .results.evaluate import EvaluationCallback
+from .results.result import Result
+from .results.score import is_target_met
+from .torchrun.engine import Torchrun, report_startup_errors
 from .train import ENGINES, Engine, describe_run, get_engine_name, initialize_model, run_plan
 
 # The default timeouts before checkpoint format 3, and today's. An explicit patience=60 is stored without a fraction.
@@ -212,7 +212,7 @@ def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) ->
     """Average and score the replicas of a checkpoint in this process, without starting the method's threads."""
     _warn_about_doubt(state)
     if state["ranks"]:
-        from .runtime.multinode.rejoin import assemble_saved_ranks  # Deferred because it loads ZeroMQ.
+        from .torchrun.rejoin import assemble_saved_ranks  # Deferred because it loads ZeroMQ.
 
         assembly = assemble_saved_ranks(plan, state)
     else:

@@ -13,43 +13,45 @@ from typing import Any
 import torch
 from torch import nn
 
-from .errors import ArgumentError, answering, check_type, choose, positive_int, warn, with_defaults
-from .methods.base import Method
-from .rules import Rule, Schedule
-from .runtime import validation
-from .runtime.checkpoint.config import serialize_optimizer_arguments, summarize_plan
-from .runtime.checkpoint.frozen import recreate_model
-from .runtime.checkpoint.restart import (
+from ..display.json_output import machine_info
+from ..errors import ArgumentError, answering, check_type, choose, positive_int, warn, with_defaults
+from ..host.process_state import RNG_LOCK, seeded
+from ..rules import Rule, Schedule
+from ..runtime.comm.links import Link, Links, find_worst_link
+from ..runtime.gpu.formats import backward_weights, model_to_channels_last
+from ..runtime.gpu.streams import release_gpu_memory
+from ..runtime.method import Method
+from ..runtime.scheduling.stragglers import MovingStraggler, Slow
+from ..schedules import resolve_schedule
+from ..task import Task
+from ..weights.copying import alias_on, copy_model, keep_on_gpu
+from ..weights.gradients import resolve_max_norm
+from ..weights.model_checks import check_model, warn_about_evaluation_mode
+from ..weights.replica import device_of
+from . import validation
+from .checkpoint.frozen import recreate_model
+from .checkpoint.restart import (
     find_checkpoint,
     get_saved_settings,
     get_scheduled_samples,
     is_budget_spent,
     prepare_restart,
 )
-from .runtime.checkpoint.weights import restore_frozen_weights
-from .runtime.copying import alias_on, copy_model, keep_on_gpu
-from .runtime.engines.custom_state import is_builtin
-from .runtime.engines.devices import check_gpu_copies, select_devices
-from .runtime.engines.in_process import Threads, Virtual, run_in_threads
-from .runtime.engines.preflight import check_formats
-from .runtime.engines.process_state import RNG_LOCK, seeded
-from .runtime.engines.processes import Processes, run_in_processes
-from .runtime.engines.schedule_check import check_learning_rates
-from .runtime.engines.segments import run_segments
-from .runtime.engines.watch import Watch
-from .runtime.from_core import resolve_method
-from .runtime.gpu.formats import backward_weights, model_to_channels_last
-from .runtime.gpu.streams import release_gpu_memory
-from .runtime.links import Link, Links, find_worst_link
-from .runtime.model_checks import check_model, warn_about_evaluation_mode
-from .runtime.multinode.engine import Torchrun, report_startup_errors, run_on_hosts
-from .runtime.plan import Plan
-from .runtime.replica import device_of
-from .runtime.results.evaluate import EvaluationCallback
-from .runtime.results.result import Result
-from .runtime.results.serialization import machine_info
-from .runtime.stragglers import MovingStraggler, Slow
-from .task import Task
+from .checkpoint.weights import restore_frozen_weights
+from .checks.custom_state import is_builtin
+from .checks.preflight import check_formats
+from .checks.schedule_check import check_learning_rates
+from .config.devices import check_gpu_copies, select_devices
+from .config.plan import Plan
+from .config.serialization import serialize_optimizer_arguments, summarize_plan
+from .engines.in_process import Threads, Virtual, run_in_threads
+from .engines.processes import Processes, run_in_processes
+from .engines.segments import run_segments
+from .engines.watch import Watch
+from .from_core import resolve_method
+from .results.evaluate import EvaluationCallback
+from .results.result import Result
+from .torchrun.engine import Torchrun, report_startup_errors, run_on_hosts
 
 Engine = Threads | Virtual | Processes | Torchrun
 ENGINES: dict[str, type[Engine]] = {
@@ -179,7 +181,7 @@ def train(
     validation.check_cluster(link, slow, method.threads)
     validation.check_callback(on_evaluation)
     samples = validation.resolve_samples(task, epochs=epochs, samples=samples)
-    schedule = validation.resolve_schedule(schedule)
+    schedule = resolve_schedule(schedule)
     engine = _resolve_engine(engine)
     is_multiprocess = isinstance(engine, (Processes, Torchrun))
     validation.check_engine(method, link, is_multiprocess=is_multiprocess, is_virtual=isinstance(engine, Virtual))
@@ -240,8 +242,8 @@ def train(
         layers=layers,
         autocast=autocast,
         channels_last=channels_last,
-        max_grad_norm=validation.resolve_max_norm("max_grad_norm", max_grad_norm),
-        max_layer_grad_norm=validation.resolve_max_norm("max_layer_grad_norm", max_layer_grad_norm),
+        max_grad_norm=resolve_max_norm("max_grad_norm", max_grad_norm),
+        max_layer_grad_norm=resolve_max_norm("max_layer_grad_norm", max_layer_grad_norm),
         on_evaluation=on_evaluation,
         hold=hold,
         score_worker0=score_worker0,

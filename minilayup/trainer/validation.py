@@ -1,7 +1,7 @@
 """Validation of the arguments of `minilayup.train`.
 
 Every function here raises `ArgumentError` for invalid input. The ``resolve_*`` functions also fill in defaults and
-return the value to use. The checks of models, losses and data are in `minilayup.runtime.engines.preflight`.
+return the value to use. The checks of models, losses and data are in `minilayup.trainer.checks.preflight`.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ import torch
 from torch import nn
 
 from ..errors import ArgumentError, check_type, choose, number, positive_int, warn
-from ..methods.base import Method
 from ..methods.baselines.backup_sgd import BackupSGD
 from ..methods.baselines.ddp import DDP
 from ..methods.pd_asgd import PDASGD
 from ..methods.sync_sgd import SyncSGD
 from ..optimizers import resolve_optimizer
 from ..rules import Rule
+from ..runtime.comm.links import Links, check_links
+from ..runtime.method import Method
+from ..runtime.run import reject_global_clipping
+from ..runtime.scheduling.budget import Budget
+from ..runtime.scheduling.clocks import RealClock
+from ..runtime.scheduling.stragglers import MovingStraggler
 from ..task import Task
-from .budget import Budget
-from .clocks import RealClock
+from .checks.custom_state import check_rule_state, is_builtin
+from .checks.divergence import check_masks, merges_weights
+from .checks.eval_batch import enlarge_eval_batch
+from .checks.preflight import check_data, check_score
+from .checks.probe import probe_model
+from .config.plan import Plan
 from .engines.assembly import Assembly
-from .engines.custom_state import check_rule_state, is_builtin
-from .engines.divergence import check_masks, merges_weights
-from .engines.eval_batch import enlarge_eval_batch
-from .engines.preflight import check_data, check_score
-from .engines.probe import probe_model
-from .links import Links, check_links
-from .plan import Plan
 from .results.score import eval_batch_size
-from .run import reject_global_clipping
-from .stragglers import MovingStraggler
 
 # Keywords from other training libraries, and what to pass to `train` instead.
 KEYWORD_HINTS = {

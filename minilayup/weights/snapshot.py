@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..memory import CPU_CHUNK
-from ..replica import find_statistics, non_trainable_tensors
+from .memory import CPU_CHUNK
+from .replica import find_statistics, non_trainable_tensors
 
 GPU_CHUNK = 2**24  # Elements to average at a time on a GPU, which bounds the temporary memory.
 

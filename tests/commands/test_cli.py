@@ -20,8 +20,9 @@ import minilayup as lu
 from minilayup import tasks
 from minilayup.cli import app
 from minilayup.errors import ArgumentError
-from minilayup.experiments import baselines, exchange_rules
+from minilayup.experiments import baselines
 from minilayup.experiments.findings import judge_race, label_method
+from minilayup.experiments.paper import exchange_rules
 from minilayup.experiments.race import preview, report, runner
 from minilayup.methods import BY_NAME
 from tests.experiments.helpers import race_with_times
@@ -255,7 +256,7 @@ def test_invalid_arguments_give_a_one_line_error(
     arguments: list[object], pattern: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)  # Commands write to runs/ by default.
-    monkeypatch.setattr("minilayup.runtime.engines.devices.gpus", list)
+    monkeypatch.setattr("minilayup.trainer.config.devices.gpus", list)
     monkeypatch.setattr("torch.backends.mps.is_available", lambda: False)
     assert re.search(pattern, invoke_failing(*arguments))
     assert not list(tmp_path.rglob("*.json"))

@@ -22,7 +22,7 @@ if sys.version_info >= (3, 11):
     import tomllib
 else:  # pytest depends on tomli on these versions.
     import tomli as tomllib
-from minilayup.runtime import limits
+from minilayup.host import limits
 
 ROOT = Path(__file__).parents[2]
 needs_cgroups = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has cgroups.")

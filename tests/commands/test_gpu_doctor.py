@@ -22,7 +22,7 @@ from minilayup.commands.gpu_doctor.checks import METHODS, Check, list_checks
 from minilayup.commands.gpu_doctor.outcome import Outcome, WrongResult, check_complete
 from minilayup.commands.gpu_doctor.report import Report
 from minilayup.methods import BY_NAME
-from minilayup.runtime import gradients
+from minilayup.weights import gradients
 
 CHECKS = {check.name: check.function for check in list_checks()}
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="stacks are dumped only on Linux")

@@ -370,9 +370,8 @@ def test_lab_starts_jupyterlab_in_notebook_folder(installed: Path, monkeypatch: 
 def test_every_link_in_a_student_folder_opens(installed: Path) -> None:
     shutil.copytree(ROOT / "docs", bundled.PACKAGE / "_docs")
     shutil.copytree(ROOT / "data", bundled.PACKAGE / "_data")
-    for script in ROOT.glob("minilayup/one_page*.py"):
-        shutil.copy(script, bundled.PACKAGE)
-    shutil.copytree(ROOT / "minilayup" / "core", bundled.PACKAGE / "core")
+    for name in ("core", "standalone"):
+        shutil.copytree(ROOT / "minilayup" / name, bundled.PACKAGE / name)
     folder = bundled.lesson_folder(Path("mine"))
     for file in [*folder.glob("*.ipynb"), *folder.rglob("*.md")]:
         for link in LINK.findall(file.read_text("utf-8")):

@@ -12,7 +12,7 @@ import minilayup as lu
 from minilayup import gossip
 from minilayup.core.gossip import merge_weights
 from minilayup.errors import DataError
-from minilayup.runtime.checkpoint.file import read, write
+from minilayup.trainer.checkpoint.file import read, write
 from tests.compat import make_jobs
 from tests.compat.make_checkpoints import resume_copy
 
@@ -83,7 +83,7 @@ def test_only_default_timeouts_of_an_old_checkpoint_are_replaced(release, stored
     assert read(tmp_path / "converted.pt")["what"]["engine"] == repr(expected)
 
     if isinstance(expected, lu.Processes):  # Torchrun needs a launcher.
-        monkeypatch.setattr(sys.modules["minilayup.resume"], "run_plan", lambda plan, engine, *_, **__: engine)
+        monkeypatch.setattr(sys.modules["minilayup.trainer.resume"], "run_plan", lambda plan, engine, *_, **__: engine)
         assert lu.resume(tmp_path / "old.pt", samples=10**6, task=make_jobs.task()) == expected
 
 

@@ -1,6 +1,6 @@
 """An exchange moves two copies of a layer to their mean, even if an update or another exchange overlaps it.
 
-``tests/runtime/test_mixing.py`` checks how fast many replicas agree.
+``tests/runtime/comm/test_mixing.py`` checks how fast many replicas agree.
 """
 
 import random

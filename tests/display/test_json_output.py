@@ -2,7 +2,7 @@
 
 import math
 
-from minilayup.runtime.results.serialization import format_json, replace_non_finite, round_floats
+from minilayup.display.json_output import format_json, replace_non_finite, round_floats
 
 
 def test_non_finite_numbers_become_none() -> None:

@@ -2,7 +2,7 @@
 
 from xml.etree import ElementTree
 
-from minilayup.runtime.results import plotting
+from minilayup.display import plotting
 
 
 def test_svg_is_labeled_and_uses_the_page_text_color() -> None:

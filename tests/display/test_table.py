@@ -2,7 +2,7 @@
 
 import pytest
 
-from minilayup.runtime.results.table import Table
+from minilayup.display.table import Table
 
 TABLE = Table("Race", ["method", "seconds to target"], [["SGD", "<1"]], notes=["Note."])
 

@@ -5,8 +5,8 @@ from common import slow_case
 
 import minilayup as lu
 from minilayup.experiments.calibration import ALONE, PAIRS, Timing, estimate_costs, summarize_trace
-from minilayup.resume import parse_engine
-from tests.runtime.test_links import SIZE, Uploaders, make_task
+from minilayup.trainer.resume import parse_engine
+from tests.runtime.comm.test_links import SIZE, Uploaders, make_task
 
 
 def train(method, steps=8, slow=None, **costs):

@@ -18,7 +18,7 @@ import minilayup as lu
 from minilayup.errors import DataError
 from minilayup.experiments.paper.protocol import Study
 from minilayup.experiments.paper.workloads import WORKLOADS, make_workload_rows
-from tests.runtime.loops.common import assert_same_weights
+from tests.loops.common import assert_same_weights
 
 
 @pytest.fixture

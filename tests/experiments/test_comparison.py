@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import minilayup as lu
+from minilayup.display.table import Table
 from minilayup.experiments.race.report import curves
-from minilayup.runtime.results.table import Table
 from tests.experiments.helpers import METHODS, compare, runs_with_scores, runs_with_times, toy_task
 
 COLUMNS = ["method", "threads", "s to 80%", "samples/virtual s", "final accuracy"]

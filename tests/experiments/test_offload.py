@@ -9,7 +9,7 @@ import torch
 
 import minilayup as lu
 from minilayup.experiments import offload
-from minilayup.runtime.replica import Layer
+from minilayup.weights.replica import Layer
 from tests.experiments.helpers import compare, toy_task
 
 RULE = lu.rules.SGD(momentum=0.9)

@@ -6,7 +6,7 @@ import pytest
 import torch
 from gpus import DEVICE_TYPE, IS_SIMULATED, gpu
 
-from minilayup.runtime.memory import Memory
+from minilayup.weights.memory import Memory
 
 HERE = Path(__file__).parent
 MEASUREMENTS = pytest.StashKey[list]()

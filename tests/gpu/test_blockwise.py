@@ -14,7 +14,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.methods.blockwise.channel import LatestValue
-from minilayup.runtime.memory import Memory
+from minilayup.weights.memory import Memory
 
 pytestmark = [two_gpus, pytest.mark.slow, pytest.mark.usefixtures("no_tf32")]
 

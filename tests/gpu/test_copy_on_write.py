@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from minilayup.runtime.copying import address, lazy_clone
+from minilayup.weights.copying import address, lazy_clone
 
 
 @pytest.mark.parametrize(

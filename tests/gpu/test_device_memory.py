@@ -11,7 +11,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.data.samples import Rows
-from minilayup.runtime.copying import address
+from minilayup.weights.copying import address
 
 OPTIONS = {"samples": 64, "batch_size": 8, "evaluate_every": 64, "progress": False}
 DATA_BYTES = 4 * 4096 * 64

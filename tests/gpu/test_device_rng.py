@@ -7,7 +7,7 @@ from draws import RecordingLoss, add_generators
 from gpus import ONE_GPU, TWO_GPUS, engines, small_task, two_gpus
 
 import minilayup as lu
-from minilayup.runtime.checkpoint.file import write
+from minilayup.trainer.checkpoint.file import write
 
 OPTIONS = {"batch_size": 16, "evaluate_every": 48, "devices": ONE_GPU, "progress": False}
 

@@ -10,8 +10,8 @@ from recipes import assert_same, make_task, train
 
 import minilayup as lu
 from minilayup.errors import DataError
-from minilayup.runtime.checkpoint import frozen
-from tests.runtime.checkpoint.test_frozen import create_model, start_script
+from minilayup.trainer.checkpoint import frozen
+from tests.trainer.checkpoint.test_frozen import create_model, start_script
 
 OPTIONS = {"engine": "threads", "devices": ONE_GPU}
 

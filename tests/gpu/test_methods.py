@@ -16,9 +16,9 @@ from gpus import (
 )
 
 import minilayup as lu
-from minilayup.runtime.engines.devices import select_devices
+from minilayup.trainer.config.devices import select_devices
 
-train_module = import_module("minilayup.train")  # the attribute minilayup.train is the function
+train_module = import_module("minilayup.trainer.train")
 
 methods = pytest.mark.parametrize("method", METHODS, ids=str)
 

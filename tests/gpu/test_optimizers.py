@@ -10,7 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 import minilayup as lu
-from minilayup.runtime.threads import Clock
+from minilayup.runtime.scheduling.threads import Clock
 from tests.optimizers.copying_optimizers import MasterSGD
 
 SHORT = {**OPTIONS, "samples": 160}

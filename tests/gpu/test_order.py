@@ -13,14 +13,14 @@ from gpus import ONE_GPU, OPTIONS, TWO_GPUS, gpu, placements, simulated_only, sm
 
 import minilayup as lu
 from minilayup.gossip import Average, PushSum
-from minilayup.runtime.clocks import RealClock
-from minilayup.runtime.engines import in_process
 from minilayup.runtime.gpu import streams
-from minilayup.runtime.gpu.view import GPUState, GPUView, Launches
-from minilayup.runtime.memory import Memory
-from minilayup.runtime.multinode.transport import MeshTransport
-from minilayup.runtime.replica import Replica
-from minilayup.runtime.results.observers import Recorder
+from minilayup.runtime.gpu_view import GPUState, GPUView, Launches
+from minilayup.runtime.network.transport import MeshTransport
+from minilayup.runtime.scheduling.clocks import RealClock
+from minilayup.trainer.engines import in_process
+from minilayup.trainer.results.observers import Recorder
+from minilayup.weights.memory import Memory
+from minilayup.weights.replica import Replica
 
 pytestmark = simulated_only
 
@@ -66,8 +66,8 @@ def test_without_record_stream_batch_memory_is_reused_too_early(races, monkeypat
 def test_without_final_synchronization_evaluation_races_with_merges(races, monkeypatch):
     for module in (in_process, streams):
         monkeypatch.setattr(module, "synchronize", lambda devices: None)
-    for name in ("results.evaluate", "model_state.tracking"):
-        monkeypatch.setattr(f"minilayup.runtime.{name}.synchronize", lambda devices: None)
+    for name in ("trainer.results.evaluate", "runtime.model_state.tracking"):
+        monkeypatch.setattr(f"minilayup.{name}.synchronize", lambda devices: None)
     lu.train(small_task(), lu.LayUp(2, probability=1.0), devices=ONE_GPU, **{**OPTIONS, "evaluate_every": 10**6})
     assert count_races(races, "the default stream") > 0
 

@@ -12,7 +12,7 @@ from gpus import DEVICE_TYPE, TWO_GPUS, two_gpus
 from torch import nn
 
 import minilayup as lu
-from minilayup import one_page_pd_asgd_gpus as page
+from minilayup.standalone import one_page_pd_asgd_gpus as page
 
 pytestmark = two_gpus
 GPUS = list(map(torch.device, TWO_GPUS)) if DEVICE_TYPE else []

@@ -6,9 +6,9 @@ from gpus import ONE_GPU, OPTIONS, TWO_GPUS, two_gpus
 
 import minilayup as lu
 from tests.experiments.helpers import toy_task
-from tests.runtime.loops.common import assert_same_weights, make_batches, make_twins, train
-from tests.runtime.test_from_core import local_sgd, reduce_integers_and_none
-from tests.runtime.test_saving_models import assert_saves_whole, make_tied
+from tests.loops.common import assert_same_weights, make_batches, make_twins, train
+from tests.loops.test_saving_models import assert_saves_whole, make_tied
+from tests.trainer.test_from_core import local_sgd, reduce_integers_and_none
 
 
 @two_gpus

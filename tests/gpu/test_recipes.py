@@ -5,8 +5,8 @@ from gpus import ONE_GPU, TWO_GPUS, simulated_only
 from recipes import assert_same, make_task, train
 
 import minilayup as lu
-from tests.runtime.test_copying import hooked
-from tests.runtime.test_gradients import steep_loss
+from tests.weights.test_copying import hooked
+from tests.weights.test_gradients import steep_loss
 
 
 @pytest.mark.parametrize("option", ["max_grad_norm", "max_layer_grad_norm"])

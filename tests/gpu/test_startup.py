@@ -9,13 +9,13 @@ import torch
 from gpus import ONE_GPU, OPTIONS, small_task
 
 import minilayup as lu
-from minilayup.runtime.engines import worker_pool
-from minilayup.runtime.multinode.rank import RankRunner
+from minilayup.trainer.engines import worker_pool
+from minilayup.trainer.torchrun.rank import RankRunner
 
 
 def test_workers_inherit_the_imports_of_the_fork_server():
     def loss(model, batch):
-        model.is_forked.fill_("minilayup.runtime.engines.preload" in sys.modules)
+        model.is_forked.fill_("minilayup.host.preload" in sys.modules)
         return lu.tasks.classification_loss(model, batch)
 
     model = torch.nn.Linear(16, 3)

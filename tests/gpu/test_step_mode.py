@@ -18,10 +18,10 @@ from torch_pretend import timing
 
 import minilayup as lu
 from minilayup.gossip import EXCHANGES
+from minilayup.loops import step_mode, step_transport
 from minilayup.runtime.gpu.streams import SideStreams, _get_cached_stream
-from minilayup.runtime.loops import step_mode, step_transport
-from tests.runtime.loops.common import assert_same_weights, make_batches, make_twins, train
-from tests.runtime.loops.test_step_shared_memory import make_counter, raise_own_weights, train_own_model
+from tests.loops.common import assert_same_weights, make_batches, make_twins, train
+from tests.loops.test_step_shared_memory import make_counter, raise_own_weights, train_own_model
 
 pytestmark = pytest.mark.filterwarnings("ignore:Gossip skipped")
 

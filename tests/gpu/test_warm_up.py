@@ -11,7 +11,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.data.samples import Rows
-from minilayup.runtime import clocks
+from minilayup.runtime.scheduling import clocks
 
 OPTIONS = {"samples": 64, "batch_size": 8, "evaluate_every": 64, "progress": False}
 DAY = 86_400.0

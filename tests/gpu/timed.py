@@ -15,9 +15,9 @@ from torch import nn
 from torch_pretend import timing
 
 import minilayup as lu
-from minilayup.runtime import clocks
-from minilayup.runtime.engines import in_process
 from minilayup.runtime.gpu.streams import _get_cached_stream
+from minilayup.runtime.scheduling import clocks
+from minilayup.trainer.engines import in_process
 
 EVALUATION_SECONDS = 0.5
 JITTER = random.Random()

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from minilayup.runtime.engines.shared_payload import SharedPayload
+from minilayup.host.shared_payload import SharedPayload
 
 FEATURES = {}
 GRAPHS = []

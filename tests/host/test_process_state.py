@@ -25,9 +25,9 @@ import minilayup as lu
 from minilayup.experiments.options import expect_skipped_sends, show_warnings_once
 from minilayup.experiments.parallel import map_in_processes
 from minilayup.experiments.trials import compute_entry, expect_divergence
-from minilayup.runtime.engines.preflight import isolate_trial
-from minilayup.runtime.engines.spawning import START_LOCK, get_context, hide_main_module
-from minilayup.runtime.engines.worker_pool import WorkerPool
+from minilayup.host.spawning import START_LOCK, get_context, hide_main_module
+from minilayup.trainer.checks.preflight import isolate_trial
+from minilayup.trainer.engines.worker_pool import WorkerPool
 
 TRIAL = partial(isolate_trial, SimpleNamespace(devices=[torch.device("cpu")]))
 
@@ -82,7 +82,7 @@ def test_runs_with_overlapping_trials_restore_the_warning_filters_and_the_compil
         train(make_task(make_model), lu.LayUp(2), seed=index)
         has_first_ended.set()
 
-    monkeypatch.setattr("minilayup.runtime.engines.probe.isolate_trial", overlap)
+    monkeypatch.setattr("minilayup.trainer.checks.probe.isolate_trial", overlap)
     before = get_state()
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(run, range(2)))

@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 import minilayup as lu
-from minilayup.runtime.engines.shared_payload import SharedPayload
+from minilayup.host.shared_payload import SharedPayload
 
 NEWER_DTYPES = [torch.uint16, torch.uint32, torch.uint64, torch.float8_e4m3fn, torch.float8_e5m2, torch.bits16]
 

@@ -14,8 +14,8 @@ from common import slow_case
 
 import minilayup as lu
 from minilayup.errors import ArgumentError
-from minilayup.runtime.engines import process_state
-from minilayup.runtime.engines.spawning import PRELOAD, get_context, suggest_startup_fixes
+from minilayup.host import process_state
+from minilayup.host.spawning import PRELOAD, get_context, suggest_startup_fixes
 
 LIBRARY_MODEL_SCRIPT = """
 import minilayup as lu
@@ -68,7 +68,7 @@ functions = ["_cuda_init", "_cuda_getDeviceCount", "_xpu_init", "_xpu_getDeviceC
 spies = {name: mock.Mock(wraps=getattr(torch._C, name)) for name in functions if hasattr(torch._C, name)}
 vars(torch._C).update(spies)
 
-import minilayup.runtime.engines.preload
+import minilayup.host.preload
 assert tempfile.tempdir is None
 print([name for name, spy in spies.items() if spy.called])
 """

@@ -9,7 +9,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.experiments import parallel
-from minilayup.runtime.engines.torch_settings import get_torch_settings, set_torch_settings
+from minilayup.host.torch_settings import get_torch_settings, set_torch_settings
 
 CHANGES = [
     "torch.set_float32_matmul_precision('medium'); cudnn.allow_tf32 = False; cudnn.deterministic = True",

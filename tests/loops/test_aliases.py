@@ -12,8 +12,8 @@ from ranks import TIMEOUT, free_port, map_in_threads
 from torch import nn, optim
 
 import minilayup as lu
-from tests.runtime.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_twins, train
-from tests.runtime.loops.test_layup import make_contexts, set_rank
+from tests.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_twins, train
+from tests.loops.test_layup import make_contexts, set_rank
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 

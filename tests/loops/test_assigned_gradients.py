@@ -9,7 +9,7 @@ from mixing import enter_contexts, exit_contexts
 from torch.nn.utils import clip_grad_norm_
 
 import minilayup as lu
-from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_twins
+from tests.loops.common import assert_same_weights, compute_loss, make_batches, make_twins
 
 BATCHES = make_batches(4)
 SCHEDULER = partial(torch.optim.lr_scheduler.OneCycleLR, max_lr=0.1, total_steps=10)  # It also changes the momentum.

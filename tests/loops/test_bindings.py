@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import minilayup as lu
-from tests.runtime.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp, train
+from tests.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp, train
 
 
 def unfreeze(model, step):

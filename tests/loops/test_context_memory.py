@@ -12,7 +12,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.gossip import EXCHANGES
-from tests.runtime.loops.test_layup import make_contexts
+from tests.loops.test_layup import make_contexts
 
 pytestmark = pytest.mark.filterwarnings("ignore:Gossip skipped")
 

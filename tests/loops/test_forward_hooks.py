@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.loops.forward_hooks import ForwardHooks
-from tests.runtime.loops.common import OPTIMIZERS, assert_same_weights, make_batches, make_mlp, train
+from minilayup.loops.forward_hooks import ForwardHooks
+from tests.loops.common import OPTIMIZERS, assert_same_weights, make_batches, make_mlp, train
 
 
 def save_and_load(model):

@@ -7,7 +7,7 @@ import torch
 from torch.amp import GradScaler
 
 import minilayup as lu
-from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins
+from tests.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins
 
 
 def run_scaled_backward(model, scaler, batches):

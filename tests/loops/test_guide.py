@@ -19,9 +19,9 @@ from shared_epochs import make_parts, straggle, take_step
 from torch.utils.data import DataLoader, DistributedSampler, Subset
 
 import minilayup as lu
-from tests.runtime.loops.common import assert_same_weights
+from tests.loops.common import assert_same_weights
 
-GUIDE = Path(__file__).parents[3] / "docs" / "from-ddp.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "from-ddp.md"
 DETAILS = GUIDE.with_name("custom-loops.md")
 STEPS = 20  # Of DDP, per epoch.
 SIZE = 2 * 32 * STEPS

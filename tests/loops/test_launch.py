@@ -14,8 +14,8 @@ from forked import Forked
 from ranks import TIMEOUT
 
 import minilayup as lu
-from minilayup.runtime.checkpoint.file import read
-from minilayup.runtime.engines.children import is_running
+from minilayup.host.children import is_running
+from minilayup.trainer.checkpoint.file import read
 
 slow = pytest.mark.slow
 

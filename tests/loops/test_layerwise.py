@@ -10,7 +10,7 @@ from torch.utils.checkpoint import checkpoint
 
 import minilayup as lu
 from minilayup.errors import ArgumentError, DataError
-from tests.runtime.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp, train
+from tests.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp, train
 
 
 class IrregularModel(nn.Module):

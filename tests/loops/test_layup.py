@@ -12,16 +12,8 @@ from torch.multiprocessing import ProcessRaisedException
 
 import minilayup as lu
 from minilayup.gossip import EXCHANGES
-from minilayup.runtime.multinode.mesh import Mesh
-from tests.runtime.loops.common import (
-    OPTIMIZERS,
-    assert_same_weights,
-    compute_loss,
-    make_batches,
-    make_mlp,
-    make_twins,
-    train,
-)
+from minilayup.runtime.network.mesh import Mesh
+from tests.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
 
 
 def set_rank(monkeypatch, rank, world_size, port):

@@ -10,7 +10,7 @@ from torch import nn, optim
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 import minilayup as lu
-from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
+from tests.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 

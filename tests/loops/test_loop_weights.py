@@ -11,7 +11,7 @@ from shared_epochs import straggle
 from torch import nn, optim
 
 import minilayup as lu
-from tests.runtime.loops.test_step_gossip import (
+from tests.loops.test_step_gossip import (
     UNIT_RATE,
     enter_ranks,
     make_zeros,

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import minilayup as lu
-from tests.runtime.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp
+from tests.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp
 
 
 class Critic(nn.Module):

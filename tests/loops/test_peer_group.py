@@ -12,8 +12,8 @@ from shared_epochs import make_parts, straggle, take_step
 from torch import nn, optim
 
 import minilayup as lu
-from tests.runtime.loops.test_layup import make_contexts
-from tests.runtime.loops.test_step_gossip import (
+from tests.loops.test_layup import make_contexts
+from tests.loops.test_step_gossip import (
     UNIT_RATE,
     enter_ranks,
     get_values,

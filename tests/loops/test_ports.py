@@ -13,7 +13,7 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 import minilayup as lu
-from tests.runtime.loops.common import assert_same_weights
+from tests.loops.common import assert_same_weights
 
 
 def train_like_mnist_example(port):

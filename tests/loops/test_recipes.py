@@ -12,15 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 import minilayup as lu
 from minilayup.errors import DataError
-from tests.runtime.loops.common import (
-    OPTIMIZERS,
-    assert_same_weights,
-    compute_loss,
-    make_batches,
-    make_mlp,
-    make_twins,
-    train,
-)
+from tests.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 

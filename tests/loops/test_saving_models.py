@@ -11,8 +11,8 @@ from ranks import map_in_threads
 from torch import nn
 
 import minilayup as lu
-from tests.runtime.loops.common import assert_same_weights, make_batches, make_twins, train
-from tests.runtime.loops.test_layup import make_contexts
+from tests.loops.common import assert_same_weights, make_batches, make_twins, train
+from tests.loops.test_layup import make_contexts
 
 
 def make_tied():

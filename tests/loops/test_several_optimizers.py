@@ -11,8 +11,8 @@ from torch import nn, optim
 from torch.nn.utils import clip_grad_norm_
 
 import minilayup as lu
-from minilayup.runtime.loops.loop_checks import SKIPPED_STEP
-from tests.runtime.loops.common import assert_same_weights
+from minilayup.loops.loop_checks import SKIPPED_STEP
+from tests.loops.common import assert_same_weights
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 

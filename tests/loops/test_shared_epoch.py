@@ -20,8 +20,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Tenso
 from tqdm import tqdm
 
 import minilayup as lu
-from minilayup.runtime.loops.counter import AHEAD
-from tests.runtime.loops.common import assert_same_weights, make_mlp
+from minilayup.runtime.network.counter import AHEAD
+from tests.loops.common import assert_same_weights, make_mlp
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore:Gossip skipped")
 

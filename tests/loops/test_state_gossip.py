@@ -9,10 +9,10 @@ import torch.distributed as dist
 from torch import nn, optim
 
 import minilayup as lu
-from minilayup.runtime.loops.state_gossip import StateGossip
-from minilayup.runtime.multinode.mesh import Mesh
-from minilayup.runtime.multinode.sockets import FrameType
-from tests.runtime.loops.test_step_gossip import (
+from minilayup.loops.state_gossip import StateGossip
+from minilayup.runtime.network.mesh import Mesh
+from minilayup.runtime.network.sockets import FrameType
+from tests.loops.test_step_gossip import (
     UNIT_RATE,
     ScheduleFree,
     enter_ranks,

@@ -14,8 +14,8 @@ from torch import nn, optim
 
 import minilayup as lu
 from minilayup.gossip import EXCHANGES, Increment, Message
-from minilayup.runtime.loops import step_mode
-from tests.runtime.loops.test_step_gossip import (
+from minilayup.loops import step_mode
+from tests.loops.test_step_gossip import (
     UNIT_RATE,
     enter_ranks,
     flatten,

@@ -15,10 +15,10 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import minilayup as lu
 from minilayup.gossip import EXCHANGES, Average, PushSum
-from minilayup.runtime.loops import step_mode, step_transport
-from minilayup.runtime.multinode.sockets import FrameType
-from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
-from tests.runtime.loops.test_layup import make_contexts
+from minilayup.loops import step_mode, step_transport
+from minilayup.runtime.network.sockets import FrameType
+from tests.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
+from tests.loops.test_layup import make_contexts
 
 # The share of skipped sends depends on how fast the replies arrive.
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore:Gossip skipped")

@@ -14,10 +14,10 @@ from torch.nn.utils import clip_grad, clip_grad_norm_, clip_grad_value_
 from torch.optim.optimizer import _global_optimizer_pre_hooks
 
 import minilayup as lu
-from minilayup.runtime.loops.peer_group import PeerGroup
-from minilayup.runtime.loops.step_mode import ALTERNATIVES
-from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
-from tests.runtime.loops.test_layup import set_rank
+from minilayup.loops.peer_group import PeerGroup
+from minilayup.loops.step_mode import ALTERNATIVES
+from tests.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
+from tests.loops.test_layup import set_rank
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 

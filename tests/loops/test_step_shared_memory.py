@@ -11,8 +11,8 @@ import torch.multiprocessing as mp
 from torch import nn, optim
 
 import minilayup as lu
-from minilayup.runtime.engines.shared_payload import MAX_SEPARATE_STORAGES, SharedPayload
-from tests.runtime.loops.test_step_gossip import UNIT_RATE, enter_ranks, flatten, get_values, make_zeros, raise_weights
+from minilayup.host.shared_payload import MAX_SEPARATE_STORAGES, SharedPayload
+from tests.loops.test_step_gossip import UNIT_RATE, enter_ranks, flatten, get_values, make_zeros, raise_weights
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore:Gossip skipped")
 

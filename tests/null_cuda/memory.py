@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.multinode.sockets import Frame, FrameType
+from minilayup.runtime.network.sockets import Frame, FrameType
 
 DATA = torch.zeros(64, 16), torch.arange(64) % 4
 LOSS = lu.tasks.classification_loss

@@ -20,7 +20,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import minilayup as lu
 from minilayup import core
-from minilayup.runtime.engines.process_state import get_worker_environment
+from minilayup.host.process_state import get_worker_environment
 from tests.null_cuda import memory
 
 GPUS = ["cuda:0", "cuda:1"]

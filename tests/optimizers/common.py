@@ -5,8 +5,8 @@ import copy
 import torch
 from torch import nn
 
-from minilayup.runtime.memory import Memory
-from minilayup.runtime.replica import Replica
+from minilayup.weights.memory import Memory
+from minilayup.weights.replica import Replica
 
 
 def make_model():

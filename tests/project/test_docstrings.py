@@ -56,7 +56,7 @@ def make_namespace():
 
 
 def test_examples_are_found_in_each_notation():
-    assert {"__init__:", "core:", "runtime.loops.layup:layup", *FRAGMENTS} <= set(EXAMPLES)
+    assert {"__init__:", "core:", "loops.layup:layup", *FRAGMENTS} <= set(EXAMPLES)
 
 
 @pytest.mark.parametrize(

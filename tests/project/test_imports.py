@@ -1,6 +1,7 @@
 """The package has no import cycles, its layers depend in one direction, and importing it stays light."""
 
 import ast
+import re
 import subprocess
 import sys
 from functools import cache
@@ -15,59 +16,82 @@ FILES = {
     for path in PACKAGE.rglob("*.py")
 }
 
-# At run time, a module imports only from its own entry and from earlier ones. The longest matching entry applies.
-DEPENDENCY_ORDER = """
-    core _version errors theory
-    runtime.limits runtime.packing runtime.copying runtime.modes runtime.traits runtime.schedules runtime.memory
-    runtime.queues runtime.threads runtime.engines.process_state data models task tasks
-    runtime.clocks runtime.budget runtime.hooks runtime.gradients runtime.replica runtime.model_state
-    rules optimizers topology gossip runtime.links runtime.transport runtime.stragglers runtime.view runtime.run
-    runtime.gpu runtime.comm methods runtime.plan
-    runtime.checkpoint runtime.results runtime.engines runtime.multinode
-    runtime.from_core runtime.validation train resume runtime
-    experiments course course.grading experiments.benchmarks commands cli
-    one_page one_page_pd_asgd one_page_pd_asgd_gpus one_page_bll __init__ __main__
+# A module imports only from its own entry and from earlier ones, also for types. Its entry is its folder, or itself
+# if it is at the top level.
+LAYERS = """
+    core standalone _version errors theory
+    weights host display
+    data models task tasks
+    schedules rules optimizers topology gossip
+    runtime/scheduling runtime/gpu runtime/model_state runtime/comm runtime/network runtime
+    methods/baselines methods/blockwise methods
+    loops
+    trainer/config trainer/checkpoint trainer/results trainer/checks trainer/engines trainer/torchrun trainer
+    experiments experiments/paper experiments/race experiments/benchmarks
+    __init__
+    course course/figures course/lessons course/grading course/site
+    commands commands/gpu_doctor cli __main__
 """.split()
 
 
 @cache
-def imports(name, include_types):
-    """Return the package's modules that a module imports, including inside functions."""
+def imports(name):
+    """Return the package's modules that a module imports, including inside functions and for types."""
     found = set()
-    nodes = [ast.parse(FILES[name].read_text(encoding="utf-8"))]
-    for node in nodes:
+    for node in ast.walk(ast.parse(FILES[name].read_text(encoding="utf-8"))):
         if isinstance(node, ast.ImportFrom) and node.level:
             base = [*FILES[name].relative_to(PACKAGE).parts[: -node.level], *filter(None, [node.module])]
             for alias in node.names:
                 submodule = ".".join([*base, alias.name])
                 found.add(submodule if submodule in FILES else ".".join(base) or "__init__")
-        elif include_types or not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
-            nodes += ast.iter_child_nodes(node)
     return found
 
 
-def position(name):
-    entries = [entry for entry in DEPENDENCY_ORDER if f"{name}.".startswith(f"{entry}.")]
-    assert entries, f"Add {name} to DEPENDENCY_ORDER."
-    return DEPENDENCY_ORDER.index(max(entries, key=len))
+def get_layer(name):
+    path = FILES[name].relative_to(PACKAGE)
+    return path.parent.as_posix() if len(path.parts) > 1 else path.stem
 
 
-def test_no_import_cycles_even_for_types():
-    graph = {name: imports(name, include_types=True) for name in FILES}
-    assert graph["runtime.view"] >= {"runtime.hooks", "runtime.replica", "runtime.threads"}
-    assert graph["methods.layup"] >= {"runtime.run", "methods.base"}
+def find_reached(name):
+    """Return the modules that a reader reaches by following the imports of a module."""
+    reached = [name]
+    for module in reached:
+        reached += [other for other in imports(module) if other not in reached]
+    return reached
+
+
+def test_no_cycles_between_modules():
+    graph = {name: imports(name) for name in FILES}
+    assert graph["runtime.view"] >= {"weights.hooks", "weights.replica", "runtime.scheduling.threads"}
+    assert graph["methods.layup"] >= {"runtime.run", "runtime.method"}
     TopologicalSorter(graph).prepare()  # Raises CycleError, which lists the cycle.
 
 
-def test_imports_follow_dependency_order():
-    violations = [
-        f"{name} imports {other}"
-        for name in FILES
-        for other in imports(name, include_types=False)
-        if position(other) > position(name)
-    ]
-    assert violations == []
-    assert {position(name) for name in FILES} == set(range(len(DEPENDENCY_ORDER)))
+def test_folders_import_only_from_lower_layers():
+    assert sorted(LAYERS) == sorted({get_layer(name) for name in FILES})
+    height = {name: LAYERS.index(get_layer(name)) for name in FILES}
+    assert [
+        f"{name} imports {other}" for name in FILES for other in imports(name) if height[other] > height[name]
+    ] == []
+
+
+def test_package_imports_itself_only_with_relative_imports():
+    """An absolute import would escape the other tests."""
+    for path in FILES.values():
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                assert not re.match(r"(from|import) minilayup", ast.unparse(node)), path
+
+
+def test_trainer_is_independent_of_custom_loops():
+    reached = {get_layer(name) for entry in ("trainer.train", "trainer.resume") for name in find_reached(entry)}
+    assert "runtime" in reached
+    assert "loops" not in reached
+
+
+def test_layerwise_leads_a_reader_into_few_lines():
+    files = [FILES[name] for name in find_reached("loops.layerwise")]
+    assert sum(len(path.read_text(encoding="utf-8").splitlines()) for path in files) < 6500
 
 
 def test_no_import_by_name_hides_a_cycle():

@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 
 import minilayup as lu
 from minilayup.cli import app
-from minilayup.runtime.results.serialization import machine_info
+from minilayup.display.json_output import machine_info
 
 
 def test_pip_sees_a_version_above_that_of_the_first_releases():

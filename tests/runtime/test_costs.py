@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.engines.costs import count_flops, layer_costs
+from minilayup.runtime.costs import count_flops, layer_costs
 
 BATCH = (torch.ones(8, 4), torch.zeros(8, dtype=torch.long))
 MODEL = nn.Sequential(nn.Linear(4, 6), nn.Linear(6, 2))

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from minilayup.runtime.budget import Batch
-from minilayup.runtime.replica import Replica
+from minilayup.runtime.scheduling.budget import Batch
 from minilayup.runtime.view import View
+from minilayup.weights.replica import Replica
 
 
 @pytest.mark.parametrize("weights", ["live", "stashed"])

@@ -12,13 +12,13 @@ import torch
 from common import run_isolated, slow_case
 
 import minilayup as lu
-from minilayup import one_page, one_page_bll, one_page_pd_asgd
 from minilayup.data import Stream
+from minilayup.host.process_state import seeded
 from minilayup.methods.blockwise.bll import feedback_layer
 from minilayup.methods.blockwise.partition import partition_model
-from minilayup.runtime.engines.process_state import seeded
+from minilayup.standalone import one_page, one_page_bll, one_page_pd_asgd
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 LR = 0.05
 BATCH_SIZE = 32
 BATCHES = 30
@@ -208,7 +208,7 @@ def test_script_fits_on_a_page_and_does_not_use_the_package(page):
     assert "minilayup" not in re.sub('""".*?"""', "", source, flags=re.DOTALL)
 
 
-@pytest.mark.ci_cases("minilayup.one_page")
+@pytest.mark.ci_cases("minilayup.standalone.one_page")
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [one_page, one_page_pd_asgd, one_page_bll])
 def test_script_runs_standalone_and_learns(page, tmp_path):

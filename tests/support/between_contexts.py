@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.loops.liveness import Liveness
+from minilayup.runtime.network.liveness import Liveness
 
 
 def main(event, affected, path):

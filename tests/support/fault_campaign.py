@@ -28,9 +28,9 @@ from ranks import TIMEOUT, environment, free_port
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.checkpoint.file import read
-from minilayup.runtime.engines import processes, worker_pool
-from minilayup.runtime.engines.process_state import LOOPBACK_INTERFACES
+from minilayup.host.process_state import LOOPBACK_INTERFACES
+from minilayup.trainer.checkpoint.file import read
+from minilayup.trainer.engines import processes, worker_pool
 
 BATCH = 8
 SAVE_EVERY = 12  # In batches, like the next two. It is a whole number of rounds for all methods.

@@ -13,7 +13,7 @@ from unittest import mock
 
 import torch
 
-from minilayup.runtime.engines.spawning import PRELOAD, get_context
+from minilayup.host.spawning import PRELOAD, get_context
 
 NOTEBOOK_MODULES = ["ipykernel.kernelapp", "ipywidgets", "matplotlib.backends.backend_svg", "scipy.stats"]
 

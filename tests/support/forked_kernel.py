@@ -7,7 +7,7 @@ import tempfile
 
 from forked import Forked
 
-from minilayup.runtime.engines.process_state import inherit_environment, reset_start_method
+from minilayup.host.process_state import inherit_environment, reset_start_method
 
 STARTED = "The kernel has its own process group."
 

@@ -7,13 +7,13 @@ import torch
 from torch import nn
 
 from minilayup.gossip import EXCHANGES
-from minilayup.runtime.clocks import VirtualClock
 from minilayup.runtime.comm.inbox import Inbox
-from minilayup.runtime.memory import Memory
-from minilayup.runtime.replica import Replica
-from minilayup.runtime.threads import Program
-from minilayup.runtime.transport import LinkTransport
+from minilayup.runtime.comm.transport import LinkTransport
+from minilayup.runtime.scheduling.clocks import VirtualClock
+from minilayup.runtime.scheduling.threads import Program
 from minilayup.topology import choose_peer, peers_of
+from minilayup.weights.memory import Memory
+from minilayup.weights.replica import Replica
 
 RULES = {**EXCHANGES, "inbox": Inbox}
 

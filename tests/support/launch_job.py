@@ -9,7 +9,7 @@ from functools import partial
 import fault_task
 
 import minilayup as lu
-from minilayup.runtime.loops import launch
+from minilayup.loops import launch
 
 
 def send_signal(job, number, recipient):

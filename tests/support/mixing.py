@@ -20,7 +20,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import minilayup as lu
 from minilayup import core
 from minilayup.gossip import Average
-from minilayup.runtime.multinode.sockets import FrameType
+from minilayup.runtime.network.sockets import FrameType
 
 ROUNDS = 6
 WIDTH = 256

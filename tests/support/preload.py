@@ -5,7 +5,7 @@ import time
 from importlib import import_module
 
 MODULES = [
-    "minilayup.runtime.engines.preload",
+    "minilayup.host.preload",
     "pytest",  # A child imports the test module that defines its function or model.
     "forked",
 ]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from forked import Forked
 
-from minilayup.runtime.multinode.rendezvous import Ranks
+from minilayup.runtime.network.rendezvous import Ranks
 
 LOOPBACK = "127.0.0.1"
 TIMEOUT = 120  # Seconds after which a test counts as hung. Passing tests never wait for it.

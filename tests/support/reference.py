@@ -11,9 +11,9 @@ from torch.utils.checkpoint import checkpoint
 
 import minilayup as lu
 from minilayup.data import Stream, split
+from minilayup.host.process_state import preserve_torch_state
 from minilayup.models import gpt, mlp
 from minilayup.rules import SGD, AdamW, Cosine, Step, WarmUp
-from minilayup.runtime.engines.process_state import preserve_torch_state
 
 STEPS = 30
 BATCH = 8

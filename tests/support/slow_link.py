@@ -19,8 +19,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import minilayup as lu
-from minilayup.runtime.multinode import rendezvous
-from minilayup.runtime.multinode.sockets import Listener
+from minilayup.runtime.network import rendezvous
+from minilayup.runtime.network.sockets import Listener
 
 SILENCE = 2
 BYTES_PER_SECOND = 160_000  # The model's only layer takes 2.5 seconds.

@@ -11,7 +11,7 @@ import minilayup as lu
 from minilayup import core
 from minilayup.experiments.footprint import footprint
 from tests.experiments.helpers import compare, toy_task
-from tests.runtime.loops.common import assert_same_weights
+from tests.loops.common import assert_same_weights
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 

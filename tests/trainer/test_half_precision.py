@@ -8,7 +8,8 @@ import torch
 from common import slow_case
 
 import minilayup as lu
-from minilayup import core, one_page
+from minilayup import core
+from minilayup.standalone import one_page
 
 pytestmark = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 STEPS = 48

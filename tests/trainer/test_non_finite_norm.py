@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import minilayup as lu
-from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins
+from tests.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])

@@ -3,7 +3,7 @@
 Options that observe a run leave the algorithm unchanged. Every other option has its effect, or a warning or an error
 names it. The suite runs a seeded sample of method x engine x option. To run all combinations on some engines::
 
-    ALL_OPTIONS_ON=virtual,threads pytest tests/test_options.py
+    ALL_OPTIONS_ON=virtual,threads pytest tests/trainer/test_options.py
 """
 
 import inspect

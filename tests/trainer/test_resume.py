@@ -18,7 +18,7 @@ from forked import Forked
 import minilayup as lu
 from minilayup.errors import ArgumentError, DataError
 from minilayup.methods.serialization import SERIALIZABLE_CLASSES, deserialize, serialize
-from minilayup.runtime.checkpoint.file import read, write
+from minilayup.trainer.checkpoint.file import read, write
 
 METHODS = {
     "sgd": lu.SGD(),

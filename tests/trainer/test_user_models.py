@@ -17,10 +17,10 @@ import torch.nn.functional as F
 from torch import nn
 
 import minilayup as lu
+from minilayup.display import progress
 from minilayup.errors import ArgumentError
-from minilayup.runtime.checkpoint import file as checkpoint
-from minilayup.runtime.engines import progress
-from minilayup.runtime.results.score import eval_batch_size, score, split_indices
+from minilayup.trainer.checkpoint import file as checkpoint
+from minilayup.trainer.results.score import eval_batch_size, score, split_indices
 
 RNG = torch.Generator().manual_seed(0)
 X = torch.randn(200, 6, generator=RNG)
@@ -516,7 +516,7 @@ def test_remaining_time_after_a_checkpoint_depends_only_on_the_new_samples(monke
     assert capsys.readouterr().err == "LayUp: 940 of 1,000 samples after 40 s, about 60 s left\n"
 
     spy = Mock(wraps=progress.progress_bar)
-    monkeypatch.setattr("minilayup.runtime.engines.segments.progress_bar", spy)
+    monkeypatch.setattr("minilayup.trainer.engines.segments.progress_bar", spy)
     train(make_task(), samples=4 * BATCH, save=tmp_path / "run.pt", save_every=2 * BATCH)
     assert [call.args[-1] for call in spy.call_args_list] == [0, 2 * BATCH]
 

@@ -20,7 +20,7 @@ import minilayup as lu
 from minilayup.data import Rows
 from minilayup.data.datasets import FASHION_MNIST_FILE
 from minilayup.errors import ArgumentError, DataError
-from minilayup.experiments.exchange_rules import compare_exchanges
+from minilayup.experiments.paper.exchange_rules import compare_exchanges
 from minilayup.experiments.race.runner import contestants
 from minilayup.experiments.race.tuned import read_tuned
 from minilayup.models import mlp

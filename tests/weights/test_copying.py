@@ -11,7 +11,7 @@ from recipes import ENGINES, assert_same, loss, make_task, mlp, train, train_pla
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.copying import address, copy_model, lazy_clone
+from minilayup.weights.copying import address, copy_model, lazy_clone
 
 
 def add_decay(parameter, grad):

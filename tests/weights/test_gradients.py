@@ -10,8 +10,8 @@ from torch import nn
 from torch.nn.utils import clip_grad_norm_
 
 import minilayup as lu
-from minilayup.runtime.gradients import GROWTH_INTERVAL, LossScale
-from minilayup.runtime.memory import Memory
+from minilayup.weights.gradients import GROWTH_INTERVAL, LossScale
+from minilayup.weights.memory import Memory
 
 
 def clip_model(model):

@@ -17,8 +17,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import minilayup as lu
-from minilayup.runtime.hooks import Gradients
-from minilayup.runtime.threads import ProgramError
+from minilayup.runtime.scheduling.threads import ProgramError
+from minilayup.weights.hooks import Gradients
 
 
 @pytest.mark.parametrize("engine", ["threads", "virtual"])

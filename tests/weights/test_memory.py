@@ -3,7 +3,7 @@
 import pytest
 
 import minilayup as lu
-from minilayup.runtime.memory import SPARSE_FROM, Memory
+from minilayup.weights.memory import SPARSE_FROM, Memory
 from tests.experiments.tiny_task import make_tiny_task
 
 

@@ -19,10 +19,10 @@ from torch import Tensor, nn
 
 from ... import rules
 from ...methods import DDP, SGD, LayUp, Method, SyncSGD
-from ...resume import resume
-from ...runtime.results.result import Result
 from ...tasks import Task, classification_loss
-from ...train import Engine, train
+from ...trainer.results.result import Result
+from ...trainer.resume import resume
+from ...trainer.train import Engine, train
 from .outcome import Outcome, WrongResult, check_complete
 
 BATCH_SIZE = 16

@@ -21,9 +21,9 @@ from typing import Any
 
 import torch
 
-from ...runtime.engines.children import signal_group, wait_for_parent_exit
-from ...runtime.engines.process_state import LOOPBACK_INTERFACES
-from ...runtime.engines.spawning import get_context, hide_main_module
+from ...host.children import signal_group, wait_for_parent_exit
+from ...host.process_state import LOOPBACK_INTERFACES
+from ...host.spawning import get_context, hide_main_module
 from .outcome import Outcome, WrongResult
 
 START_METHOD = "spawn"  # The caller may have initialized CUDA, which does not survive a fork.

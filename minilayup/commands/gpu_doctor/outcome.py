@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from ...runtime.results.result import Result
+from ...trainer.results.result import Result
 
 Status = Literal["passed", "measured", "failed", "skipped", "unfinished"]
 

@@ -10,10 +10,10 @@ from typing import get_args
 
 import torch
 
-from ...runtime.engines.devices import describe_cpu_build
+from ...display.json_output import machine_info, replace_non_finite
+from ...display.table import Table
 from ...runtime.gpu.simulated import is_simulated
-from ...runtime.results.serialization import machine_info, replace_non_finite
-from ...runtime.results.table import Table
+from ...trainer.config.devices import describe_cpu_build
 from .checks import DDP_SPEED, PLAIN_LOOP_SPEED
 from .outcome import Outcome, Status
 from .redaction import Redactor

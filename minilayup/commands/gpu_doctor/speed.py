@@ -18,7 +18,7 @@ from ...experiments.benchmarks.plain_loop import WORKLOADS, Workload, time_plain
 from ...methods import Method
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.gpu.streams import get_device_module
-from ...train import Engine
+from ...trainer.train import Engine
 from .outcome import Outcome, check_complete
 
 WORKLOAD = replace(WORKLOADS["resnet18"], batch_size=64, steps=72)

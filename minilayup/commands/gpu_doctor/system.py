@@ -10,9 +10,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ...runtime.engines.devices import gpus
-from ...runtime.engines.spawning import SHARED_MEMORY
+from ...host.spawning import SHARED_MEMORY
 from ...runtime.gpu.streams import get_device_name
+from ...trainer.config.devices import gpus
 from ..doctor import check_cores, check_gpu, check_memory
 from .outcome import Outcome
 

@@ -18,15 +18,15 @@ from typing import Any
 from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import MaxNLocator, NullLocator
 
+from ...display.plotting import COLORS
 from ...errors import ArgumentError, choose, number
 from ...experiments import baselines
 from ...experiments.compare import trial
 from ...experiments.comparison import Comparison
 from ...methods import Method
 from ...rules import SGD
-from ...runtime.engines.preflight import check_seeds
-from ...runtime.results.plotting import COLORS
-from ...runtime.results.result import Result
+from ...trainer.checks.preflight import check_seeds
+from ...trainer.results.result import Result
 from ..chart import Chart, open_canvas
 from ..resources import stored
 from .verdict import VERDICT_TEXT, describe_verdict, half_width, interval, verdict

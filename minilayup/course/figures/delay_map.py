@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ...runtime.results.table import Table
+from ...display.table import Table
 from ...theory import delay_border
 from ..resources import stored
 from .browser import Living

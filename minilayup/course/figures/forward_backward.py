@@ -14,10 +14,10 @@ from typing import Any, NamedTuple, cast
 from ...errors import number, positive_int
 from ...experiments.measure import shares
 from ...methods import PDASGD
-from ...runtime.clocks import VirtualClock
-from ...runtime.queues import Queue
-from ...runtime.results import observers
 from ...runtime.run import Run
+from ...runtime.scheduling.clocks import VirtualClock
+from ...runtime.scheduling.queues import Queue
+from ...trainer.results import observers
 
 LAYERS = 4  # Layers of the CNN, which a forward pass reads in order.
 JITTER = 0.1  # Sigma of the log-normal factor on the duration of each pass.

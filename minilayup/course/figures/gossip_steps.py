@@ -15,9 +15,9 @@ from torch import nn
 
 from ...errors import choose
 from ...gossip import Average, Exchange, Message, PushSum
-from ...runtime.memory import Memory
-from ...runtime.replica import Layer
 from ...topology import choose_peer, peers_of
+from ...weights.memory import Memory
+from ...weights.replica import Layer
 
 if TYPE_CHECKING:
     import networkx

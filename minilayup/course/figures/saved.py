@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from matplotlib.figure import Figure as Canvas
 
-from ...runtime.results.plotting import get_pixel_width, render_png
+from ...display.plotting import get_pixel_width, render_png
 from ..chart import format_image
 
 WIDGET_TYPE = "application/vnd.jupyter.widget-view+json"

@@ -8,12 +8,12 @@ from typing import Any
 
 from matplotlib.figure import Figure as Canvas
 
+from ...display import plotting
 from ...errors import Diverged
 from ...experiments.trials import expect_divergence
 from ...methods import Method
-from ...runtime.results import plotting
-from ...runtime.results.result import Point
-from ...train import train
+from ...trainer.results.result import Point
+from ...trainer.train import train
 from ..resources import small_task
 from ..timeline import Timeline
 from . import jupyter

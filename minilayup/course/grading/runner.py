@@ -13,7 +13,7 @@ from threading import Event
 
 from ...errors import ArgumentError, number, positive_int
 from ...experiments.parallel import iter_completed
-from ...runtime.limits import count_usable_cores, read_available_memory
+from ...host.limits import count_usable_cores, read_available_memory
 from ..lesson import LESSONS, Numbers
 from .confinement import check_confinement
 from .contents import open_submission, open_working_folder

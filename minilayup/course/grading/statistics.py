@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
+from ...display import plotting
+from ...display.table import Table
 from ...experiments.race.report import STYLE
-from ...runtime.results import plotting
-from ...runtime.results.table import Table
 from .hints import anonymize_hint
 from .records import StudentRecord, count_max_points
 

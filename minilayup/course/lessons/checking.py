@@ -25,9 +25,9 @@ from torch import Tensor
 from ...experiments.trials import expect_divergence
 from ...methods import Method
 from ...rules import SGD
-from ...runtime.results.result import Result
 from ...task import Task
-from ...train import train
+from ...trainer.results.result import Result
+from ...trainer.train import train
 from ..exercise import Verdict, explain_error, is_number
 
 Check = Callable[..., Verdict]

@@ -12,10 +12,10 @@ from functools import partial
 from typing import Any
 
 from ... import theory
+from ...host.process_state import seeded
 from ...methods import Hogwild
-from ...runtime.clocks import VirtualClock
-from ...runtime.engines.process_state import seeded
-from ...runtime.results.result import Result
+from ...runtime.scheduling.clocks import VirtualClock
+from ...trainer.results.result import Result
 from ..exercise import LIBRARY_PATHS, Asked, Exercise, has_length, has_same_weights, is_number
 from .checking import Problem, expects, format_near, require_function, require_number
 

@@ -12,12 +12,12 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ... import tasks
+from ...host.process_state import seeded
 from ...methods import Hogwild, Method, SyncSGD
-from ...runtime.clocks import VirtualClock
-from ...runtime.engines.in_process import Virtual
-from ...runtime.engines.process_state import seeded
-from ...runtime.results.result import Result
-from ...runtime.threads import Deadlock, Program, ProgramError
+from ...runtime.scheduling.clocks import VirtualClock
+from ...runtime.scheduling.threads import Deadlock, Program, ProgramError
+from ...trainer.engines.in_process import Virtual
+from ...trainer.results.result import Result
 from ..exercise import Asked, Exercise, Mistake, are_counts, explain_error, has_length, has_same_weights, is_number
 from .checking import Problem, expects, in_case, is_within, require_function, require_keys, simulate
 from .student_all_reduce import check_training_loop

@@ -10,9 +10,9 @@ import numpy as np
 from ... import theory
 from ...errors import ArgumentError
 from ...methods import Hogwild
-from ...runtime.engines.in_process import Virtual
-from ...runtime.results.score import is_target_met
 from ...runtime.run import Diverged
+from ...trainer.engines.in_process import Virtual
+from ...trainer.results.score import is_target_met
 from ..exercise import Asked, Exercise, is_number
 from ..resources import small_task
 from .checking import Problem, expects, format_near, require_function, require_keys, simulate

@@ -9,9 +9,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...experiments.footprint import gradient_memory
-from ...runtime.engines.process_state import seeded
-from ...runtime.memory import count_bytes
-from ...runtime.replica import trainable
+from ...host.process_state import seeded
+from ...weights.memory import count_bytes
+from ...weights.replica import trainable
 from ..exercise import Asked, Exercise, Mistake
 from .checking import Problem, expects, require_numbers
 from .student_hook import check_momentum_hook, check_repaired_hook

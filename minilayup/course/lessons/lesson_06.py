@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...runtime.clocks import VirtualClock
-from ...runtime.threads import Deadlock, Program, ProgramError
+from ...runtime.scheduling.clocks import VirtualClock
+from ...runtime.scheduling.threads import Deadlock, Program, ProgramError
 from ..exercise import Asked, Exercise, has_length
 from ..figures.forward_backward import VirtualRun, ideal, virtual_run
 from .checking import Problem, expects, in_case, is_within, require_function, require_keys, require_numbers

@@ -10,8 +10,8 @@ import numpy as np
 from ... import theory
 from ...experiments.comparison import format_count
 from ...methods import Method
-from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Diverged
+from ...trainer.engines.in_process import Virtual
 from ..exercise import Asked, Exercise, is_method_with_rate
 from ..resources import small_task, stored
 from .checking import Problem, expects, format_near, require_keys, require_number, simulate

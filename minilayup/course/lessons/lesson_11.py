@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ...runtime.transport import Link
+from ...runtime.comm.transport import Link
 from ...tasks import language_model_loss
 from ..exercise import Asked, Exercise, is_number
 from .checking import Problem, expects, is_within, require_function, require_numbers

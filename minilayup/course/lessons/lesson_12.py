@@ -7,10 +7,10 @@ from typing import Any
 from ...experiments.comparison import format_count
 from ...experiments.footprint import footprint
 from ...methods import SyncPipeline
-from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Diverged
 from ...tasks import fashion_mnist
-from ...train import train
+from ...trainer.engines.in_process import Virtual
+from ...trainer.train import train
 from ..exercise import Asked, Exercise, is_method_with_rate
 from .checking import Problem, expects, format_near, require_number
 from .student_blocks import check_block_learning

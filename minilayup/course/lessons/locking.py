@@ -11,8 +11,8 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from ...runtime.clocks import VirtualClock
-from ...runtime.threads import Clock, Deadlock, Program, ProgramError
+from ...runtime.scheduling.clocks import VirtualClock
+from ...runtime.scheduling.threads import Clock, Deadlock, Program, ProgramError
 from ..exercise import LIBRARY_PATHS
 from .checking import Problem
 

@@ -6,8 +6,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from ...runtime.results.result import Result
 from ...task import Task
+from ...trainer.results.result import Result
 from .checking import flatten
 
 LR = 2.0**-20  # A power of two keeps the weights of a `countable` task exact for up to 2**24 updates.

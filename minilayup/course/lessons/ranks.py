@@ -18,8 +18,8 @@ from typing import Any
 import cloudpickle
 
 from ...errors import ArgumentError
-from ...runtime.engines.children import make_temporary_folder
-from ...runtime.loops.launch import launch
+from ...host.children import make_temporary_folder
+from ...loops.launch import launch
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]

@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 from ...errors import ArgumentError, WorkerLost
-from ...runtime.engines.process_state import seeded
+from ...host.process_state import seeded
 from ..exercise import TIMEOUT_HINT, Mistake, explain_error
 from .checking import Problem, accepts_arguments, expects, in_case, is_close, require_function
 from .lockstep import Lockstep, PeerFailed, Violation, locate_caller

@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ...runtime.engines.process_state import preserve_torch_state, seeded
+from ...host.process_state import preserve_torch_state, seeded
 from ..resources import small_task
 from .checking import Problem, expects, flatten, in_case, require_function
 

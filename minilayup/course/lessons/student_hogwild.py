@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...runtime.engines.process_state import preserve_torch_state
+from ...host.process_state import preserve_torch_state
 from ..exercise import explain_error
 from .checking import Problem, accepts_arguments, expects, flatten, format_near, in_case, is_close
 from .thread_monitor import Aborted, get_call_site

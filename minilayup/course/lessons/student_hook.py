@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ...runtime.engines.process_state import seeded
+from ...host.process_state import seeded
 from ..exercise import explain_error, has_same_weights
 from .checking import Problem, expects, in_case, require_function
 

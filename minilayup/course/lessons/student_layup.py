@@ -13,13 +13,13 @@ from functools import cache
 from statistics import fmean
 from typing import Any, NamedTuple
 
+from ...host.process_state import seeded
 from ...methods import Method, SyncSGD
-from ...methods.base import create_programs, create_replicas
-from ...runtime.engines.process_state import seeded
-from ...runtime.replica import Layer
-from ...runtime.results.result import Result
+from ...runtime.method import create_programs, create_replicas
 from ...runtime.run import Diverged, Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.threads import Program
+from ...trainer.results.result import Result
+from ...weights.replica import Layer
 from ..exercise import locate_line
 from ..resources import small_task
 from .checking import Problem, expects, format_near, require_function, simulate

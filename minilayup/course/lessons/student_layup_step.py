@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from ...runtime.engines.process_state import seeded
+from ...host.process_state import seeded
 from ..exercise import TIMEOUT_HINT, Verdict, explain_error
 from .checking import Problem, expects, is_close, require_function
 from .thread_monitor import Aborted, ThreadMonitor, describe_place

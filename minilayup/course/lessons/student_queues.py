@@ -9,9 +9,9 @@ from typing import Any
 from ...core import hooks
 from ...experiments.measure import in_flight
 from ...methods import PDASGD
-from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Run
-from ...runtime.threads import Deadlock, Program, ProgramError
+from ...runtime.scheduling.threads import Deadlock, Program, ProgramError
+from ...trainer.engines.in_process import Virtual
 from ..exercise import has_length
 from ..resources import small_task
 from .checking import Problem, expects, require_function, simulate

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from ...runtime.threads import get_thread_frame
+from ...runtime.scheduling.threads import get_thread_frame
 from ..exercise import LIBRARY_PATHS, TIMEOUT_HINT
 from .checking import Problem
 from .thread_monitor import ThreadMonitor, describe_place

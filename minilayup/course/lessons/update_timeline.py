@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from ...display.plotting import COLORS
 from ...errors import number, positive_int
-from ...runtime.results.plotting import COLORS
 from ..chart import Chart, open_canvas
 
 EPSILON = 1e-9  # A read at the same instant as an update sees the update.

@@ -14,7 +14,7 @@ from ... import rules
 from ...methods import DDP, LayUp, Method
 from ...runtime.run import Diverged
 from ...tasks import Task, fashion_mnist
-from ...train import train
+from ...trainer.train import train
 from .timing import BenchmarkResult, Timed, alternate, describe_workers, divide
 
 GRID = (0.05, 0.1, 0.2, 0.4)

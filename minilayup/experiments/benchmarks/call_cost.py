@@ -19,9 +19,9 @@ import torch
 from ... import rules
 from ...methods import SGD, LayUp
 from ...models import mlp
-from ...runtime.memory import count_bytes
 from ...tasks import Task, classification_loss
-from ...train import train
+from ...trainer.train import train
+from ...weights.memory import count_bytes
 from .timing import LR, BenchmarkResult, alternate, divide, take_plain_step
 
 METHODS = {"sgd": SGD(), "layup": LayUp(2)}

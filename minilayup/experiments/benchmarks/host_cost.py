@@ -18,12 +18,12 @@ from torch import Tensor, nn
 
 from ... import core, rules
 from ...core.batches import to_device
+from ...host.process_state import preserve_torch_state
 from ...methods import LayUp
-from ...runtime.engines.devices import gpus
-from ...runtime.engines.process_state import preserve_torch_state
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.gpu.streams import get_device_name, select_device
 from ...tasks import Task, classification_loss
+from ...trainer.config.devices import gpus
 from .timing import BenchmarkResult, ratios, train_steps
 
 BATCH_SIZE = 2

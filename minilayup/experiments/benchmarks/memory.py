@@ -8,9 +8,9 @@ import torch
 
 from ...methods import PDASGD, SGD
 from ...models import gpt
-from ...runtime.memory import count_bytes
-from ...runtime.replica import trainable
 from ...task import Task
+from ...weights.memory import count_bytes
+from ...weights.replica import trainable
 from ..footprint import footprint
 from .timing import BenchmarkResult, make_task
 

@@ -9,7 +9,7 @@ from functools import partial
 
 from ... import rules
 from ...methods import DDP, LayUp, Method
-from ...runtime.multinode.rendezvous import Ranks
+from ...runtime.network.rendezvous import Ranks
 from ...task import Task
 from .network import Network, NoNetwork
 from .timing import LR, BenchmarkResult, make_task, ratios, train_steps

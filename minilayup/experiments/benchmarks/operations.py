@@ -19,10 +19,10 @@ from torch.utils._pytree import tree_leaves
 
 from ... import models, rules
 from ...methods import SGD, LayUp, Method, SyncSGD
-from ...runtime.engines.devices import gpus
 from ...runtime.gpu.simulated import is_simulated
-from ...runtime.threads import Clock
+from ...runtime.scheduling.threads import Clock
 from ...tasks import Task
+from ...trainer.config.devices import gpus
 from .timing import BenchmarkResult, make_image_task, take_plain_step, train_steps
 
 METHODS = {"sgd": SGD(), "sync": SyncSGD(2), "layup": LayUp(2, probability=1.0)}

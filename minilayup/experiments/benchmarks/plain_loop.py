@@ -13,12 +13,12 @@ import torch
 from torch import nn
 
 from ... import models, rules
+from ...host.process_state import preserve_torch_state
 from ...methods import DDP, SGD, LayUp, Method
-from ...runtime.engines.process_state import preserve_torch_state
 from ...runtime.gpu.streams import synchronize
-from ...runtime.results.result import Result
 from ...tasks import Task, python_source
-from ...train import Engine, train
+from ...trainer.results.result import Result
+from ...trainer.train import Engine, train
 from .timing import BenchmarkResult, alternate, divide, make_image_task, take_plain_step
 
 MAX_PAIRS = 5  # Each timing takes seconds.

@@ -15,12 +15,12 @@ from torch import nn
 
 from ... import rules
 from ...gossip import PushSum
+from ...host.spawning import get_context
 from ...methods import DDP, Hogwild, LayUp, Method
-from ...runtime.engines.spawning import get_context
-from ...runtime.memory import Memory, SharedMemory
-from ...runtime.replica import Replica
-from ...runtime.transport import Transport
+from ...runtime.comm.transport import Transport
 from ...task import Task
+from ...weights.memory import Memory, SharedMemory
+from ...weights.replica import Replica
 from .timing import (
     BATCH_SIZES,
     LR,

@@ -19,12 +19,12 @@ from itertools import product
 
 import torch
 
+from ...display.json_output import machine_info, replace_non_finite
 from ...errors import choose, positive_int
 from ...methods import SGD, LayUp, Method
-from ...runtime.budget import Batch
-from ...runtime.clocks import RealClock, VirtualClock
-from ...runtime.results.serialization import machine_info, replace_non_finite
-from ...runtime.threads import Clock
+from ...runtime.scheduling.budget import Batch
+from ...runtime.scheduling.clocks import RealClock, VirtualClock
+from ...runtime.scheduling.threads import Clock
 from ...task import Task
 from .accuracy import measure_time_to_accuracy
 from .call_cost import METHODS as CALL_METHODS

@@ -19,15 +19,15 @@ from ... import rules
 from ...errors import choose
 from ...methods import Method
 from ...models import cnn, gpt, mlp
-from ...runtime.clocks import RealClock
-from ...runtime.engines.assembly import Assembly
-from ...runtime.plan import Plan
-from ...runtime.results.observers import RealObserver, VirtualObserver
-from ...runtime.results.result import Result
 from ...runtime.run import Run
-from ...runtime.threads import Clock, Program
+from ...runtime.scheduling.clocks import RealClock
+from ...runtime.scheduling.threads import Clock, Program
 from ...tasks import Task, classification_loss, language_model_loss
-from ...train import train
+from ...trainer.config.plan import Plan
+from ...trainer.engines.assembly import Assembly
+from ...trainer.results.observers import RealObserver, VirtualObserver
+from ...trainer.results.result import Result
+from ...trainer.train import train
 
 LR = 0.01
 BATCH_SIZES = {"mlp": 64, "cnn": 64, "gpt": 8}

@@ -11,17 +11,17 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from ..errors import positive_int
-from ..methods import LayUp, Method, SyncSGD
-from ..runtime.links import Link
-from ..runtime.results.result import Result
-from ..runtime.results.serialization import format_json, machine_info, round_floats
-from ..tasks import fashion_mnist
-from .compare import record_outcome
-from .comparison import Comparison
-from .options import expect_skipped_sends
-from .paper import protocol
-from .sweep import Sweep
+from ...display.json_output import format_json, machine_info, round_floats
+from ...errors import positive_int
+from ...methods import LayUp, Method, SyncSGD
+from ...runtime.comm.links import Link
+from ...tasks import fashion_mnist
+from ...trainer.results.result import Result
+from ..compare import record_outcome
+from ..comparison import Comparison
+from ..options import expect_skipped_sends
+from ..sweep import Sweep
+from . import protocol
 
 CONFIGURATIONS = 6  # Only the learning rate and momentum are searched, because a rule includes its probability.
 MIN_SAMPLES = 12

@@ -10,11 +10,11 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
+from ...display.progress import progress_bar
 from ...errors import Diverged, number, positive_int
 from ...methods import Method
-from ...runtime.engines.progress import progress_bar
-from ...runtime.results.result import Result
 from ...task import Task
+from ...trainer.results.result import Result
 from ..compare import TUNING_SEEDS
 from ..trials import Outcome, Trial, run_groups
 from ..tuning import Configuration, Search, run_searches

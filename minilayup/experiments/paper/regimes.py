@@ -52,7 +52,7 @@ def plot_regimes(cells: list[dict[str, Any]]) -> Figure:
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch, Rectangle
 
-    from ...runtime.results.plotting import COLORS
+    from ...display.plotting import COLORS
 
     family_of = {name: family for family, names in FAMILIES.items() for name in names}
     colors = dict(zip(FAMILIES, COLORS))

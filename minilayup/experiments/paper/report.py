@@ -13,8 +13,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+from ...display.json_output import format_json, machine_info, replace_non_finite, round_floats
 from ...errors import DataError
-from ...runtime.results.serialization import format_json, machine_info, replace_non_finite, round_floats
 from ..comparison import write_csv
 from .claims import CLAIMS, NOT_TESTABLE, Row
 from .protocol import Study

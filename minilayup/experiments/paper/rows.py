@@ -14,10 +14,10 @@ from ...errors import Diverged
 from ...gossip import Exchange, PushSum
 from ...methods import DDP, LPPSGD, PDASGD, SGD, GoSGD, Hogwild, LayUp, LocalSGD
 from ...rules import Cosine
-from ...runtime.links import Link
-from ...runtime.results.result import Result
+from ...runtime.comm.links import Link
 from ...task import Task
 from ...tasks import classification_loss
+from ...trainer.results.result import Result
 from ..footprint import footprint
 from ..options import expect_skipped_sends
 from ..simulation import predict

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...errors import Diverged
 from ...methods import DDP, LayUp, LocalSGD, Method
-from ...runtime.links import Link
+from ...runtime.comm.links import Link
 from ..trials import Trial
 from .protocol import Study
 from .setting import STEP_SECONDS, get_bandwidth, get_task
@@ -59,7 +59,7 @@ def plot_scaling(points: list[dict[str, Any]]) -> Figure:
     from matplotlib.figure import Figure
     from matplotlib.ticker import PercentFormatter
 
-    from ...runtime.results.plotting import draw_curve
+    from ...display.plotting import draw_curve
 
     figure = Figure(figsize=(7.6, 3.4), layout="constrained")
     left, right = figure.subplots(1, 2)

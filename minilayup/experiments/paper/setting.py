@@ -6,11 +6,11 @@ from functools import cache
 from typing import Any
 
 from ...methods import ADPSGD, DDP, BackupSGD, DiLoCo, LayUp, SlowMo
-from ...runtime.engines.in_process import Virtual
-from ...runtime.links import Link
-from ...runtime.memory import count_bytes
+from ...runtime.comm.links import Link
 from ...task import Task
 from ...tasks import fashion_mnist
+from ...trainer.engines.in_process import Virtual
+from ...weights.memory import count_bytes
 from .protocol import Condition, Contestant
 
 WORKERS = 4

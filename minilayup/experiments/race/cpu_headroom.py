@@ -7,7 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from statistics import fmean
 
-from ...runtime.results.serialization import machine_info
+from ...display.json_output import machine_info
 from ..comparison import format_count
 
 MIN_CORE_SHARE = 0.8  # On an idle machine, a busy thread gets at least this fraction of a core.

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from ...data.datasets import shipped_folder
+from ...host.children import make_temporary_folder
 from ...methods import SGD, LayUp, Method, SyncSGD
 from ...rules import Rule, WarmUp
-from ...runtime.engines.children import make_temporary_folder
 from ...task import Task
 from ...tasks import fashion_mnist
 from ..compare import record_outcome, trial

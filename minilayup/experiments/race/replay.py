@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from ...runtime.results.result import Result
-from ...runtime.results.serialization import replace_non_finite
+from ...display.json_output import replace_non_finite
+from ...trainer.results.result import Result
 from ..comparison import Comparison
 from ..findings import label_method
 from ..measure import batch_intervals

@@ -15,10 +15,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator, PercentFormatter
 
-from ...runtime.results import plotting
-from ...runtime.results.result import Result
-from ...runtime.results.table import Table
-from ...runtime.results.trace import Event
+from ...display import plotting
+from ...display.table import Table
+from ...runtime.scheduling.trace import Event
+from ...trainer.results.result import Result
 from ..comparison import COLUMN_LEGEND, Comparison
 from ..findings import RULE, STRAGGLER_NOTE, TABLE_NOTE, Standings, judge_race
 from ..sweep import Sweep

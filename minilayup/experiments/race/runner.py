@@ -16,16 +16,16 @@ from typing import Any
 
 from ...core.gpu import is_gpu
 from ...data.datasets import shipped_folder
+from ...display.json_output import machine_info
 from ...errors import ArgumentError, choose, positive_int
 from ...methods import PDASGD, SGD, Hogwild, LayUp, Method, SyncSGD
 from ...rules import SGD as SGDRule
 from ...rules import Cosine, WarmUp
-from ...runtime.engines.devices import check_devices
-from ...runtime.engines.in_process import Threads, Virtual
-from ...runtime.results.serialization import machine_info
 from ...runtime.run import Diverged
 from ...tasks import fashion_mnist
-from ...train import ENGINES
+from ...trainer.config.devices import check_devices
+from ...trainer.engines.in_process import Threads, Virtual
+from ...trainer.train import ENGINES
 from ..comparison import Comparison, format_count, format_times
 from ..findings import SLOWDOWN, label_method
 from ..sweep import Sweep, sweep

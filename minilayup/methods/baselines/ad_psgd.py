@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ...errors import positive_int
-from ...runtime.hooks import Grads
-from ...runtime.replica import Layer
+from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.threads import Program
 from ...runtime.view import View
 from ...topology import choose_peer, find_peers
-from ..base import Method, create_programs, create_replicas
+from ...weights.hooks import Grads
+from ...weights.replica import Layer
 
 if TYPE_CHECKING:
     import networkx

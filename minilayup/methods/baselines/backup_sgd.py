@@ -7,13 +7,13 @@ from functools import partial
 
 from ...errors import ArgumentError, positive_int
 from ...runtime.gpu.streams import synchronize
-from ...runtime.hooks import Grads
-from ...runtime.memory import count_bytes
-from ...runtime.replica import Layer
+from ...runtime.method import Method, create_programs
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.threads import Program
 from ...runtime.view import View
-from ..base import Method, create_programs
+from ...weights.hooks import Grads
+from ...weights.memory import count_bytes
+from ...weights.replica import Layer
 
 
 @dataclass(frozen=True)

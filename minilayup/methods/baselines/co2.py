@@ -8,9 +8,9 @@ from torch import Tensor
 
 from ...errors import number, positive_int
 from ...runtime.comm.pending import Reduction
+from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
-from ...runtime.threads import Program
-from ..base import Method, create_programs, create_replicas
+from ...runtime.scheduling.threads import Program
 
 
 @dataclass(frozen=True)

@@ -12,15 +12,15 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ...data.batches import get_nbytes
 from ...errors import ArgumentError, positive_int
-from ...runtime.clocks import VirtualClock
 from ...runtime.comm.pending import Reduction
-from ...runtime.hooks import Grads
-from ...runtime.memory import count_bytes
-from ...runtime.replica import Layer, Replica
+from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.clocks import VirtualClock
+from ...runtime.scheduling.threads import Program
 from ...runtime.view import View
-from ..base import Method, create_programs, create_replicas
+from ...weights.hooks import Grads
+from ...weights.memory import count_bytes
+from ...weights.replica import Layer, Replica
 
 MISSING_INTEGERS = (torch.int16, torch.uint16, torch.uint32, torch.uint64)  # Gloo cannot broadcast these.
 BROADCAST_DTYPES = {1: torch.uint8, 2: torch.float16, 4: torch.int32, 8: torch.int64}  # By bytes per element.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ...errors import number, positive_int
+from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
-from ...runtime.threads import Program
-from ..base import Method, create_programs, create_replicas
+from ...runtime.scheduling.threads import Program
 
 
 @dataclass(frozen=True)

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from ...errors import number, positive_int
 from ...gossip import Exchange
 from ...runtime.comm.inbox import Inbox
+from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
-from ...runtime.threads import Program
-from ..base import Method, create_programs, create_replicas
+from ...runtime.scheduling.threads import Program
 
 
 @dataclass(frozen=True)

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 
 from ...errors import positive_int
-from ...runtime.replica import Replica
+from ...runtime.method import Method, create_replicas
 from ...runtime.run import Run
-from ...runtime.threads import Program
-from ..base import Method, create_replicas
+from ...runtime.scheduling.threads import Program
+from ...weights.replica import Replica
 
 
 @dataclass(frozen=True)

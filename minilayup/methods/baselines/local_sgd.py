@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from ...errors import positive_int
+from ...runtime.method import Method
 from ...runtime.run import Run
-from ...runtime.threads import Program
-from ..base import Method
+from ...runtime.scheduling.threads import Program
 
 
 @dataclass(frozen=True)

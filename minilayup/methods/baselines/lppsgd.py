@@ -8,9 +8,9 @@ from itertools import pairwise
 from typing import Any
 
 from ...errors import positive_int
-from ...runtime.replica import Replica
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.threads import Program
+from ...weights.replica import Replica
 from .lapsgd import LAPSGD
 
 

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from ...errors import positive_int
 from ...gossip import Exchange, PushSum
 from ...runtime.comm.push import Push
-from ...runtime.hooks import Grads
-from ...runtime.replica import Layer
+from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.threads import Program
 from ...runtime.view import View
-from ..base import Method, create_programs, create_replicas
+from ...weights.hooks import Grads
+from ...weights.replica import Layer
 
 
 @dataclass(frozen=True)

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
+from ...host.process_state import RNG_LOCK, preserve_torch_state
 from ...rules import Rule
-from ...runtime.budget import Batch
-from ...runtime.engines.process_state import RNG_LOCK, preserve_torch_state
-from ...runtime.gradients import GradientTransform
-from ...runtime.replica import Replica
 from ...runtime.run import Run
+from ...runtime.scheduling.budget import Batch
+from ...weights.gradients import GradientTransform
+from ...weights.replica import Replica
 
 
 class AuxiliaryNetwork:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 
 from ...errors import check_type, positive_int
-from ..base import Method
+from ...runtime.method import Method
 
 
 @dataclass(frozen=True)

@@ -10,8 +10,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...errors import ArgumentError, choose
-from ...runtime.budget import Batch
 from ...runtime.run import Run
+from ...runtime.scheduling.budget import Batch
 from .auxiliary import AuxiliaryNetwork
 from .bll_released import QUIRKS, make_released_teacher
 from .chain import Chain

@@ -9,8 +9,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...rules import SGD
-from ...runtime.budget import Batch
 from ...runtime.run import Run
+from ...runtime.scheduling.budget import Batch
 from .auxiliary import AuxiliaryNetwork
 from .chain import Chain
 from .labels import one_hot

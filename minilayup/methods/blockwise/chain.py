@@ -16,12 +16,12 @@ from torch import Tensor
 
 from ...data.batches import split
 from ...errors import ArgumentError
-from ...runtime.budget import Batch
-from ...runtime.clocks import RealClock
 from ...runtime.gpu.streams import is_gpu
-from ...runtime.replica import Replica
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.budget import Batch
+from ...runtime.scheduling.clocks import RealClock
+from ...runtime.scheduling.threads import Program
+from ...weights.replica import Replica
 from .channel import Channel
 from .partition import partition_model
 from .placement import localize_shared_tensors, place_blocks

@@ -10,9 +10,9 @@ from typing import Generic, TypeVar
 from torch import Tensor
 
 from ...data.batches import map_tensors, tensors
-from ...runtime.budget import Batch
 from ...runtime.gpu.streams import TensorHandoff, is_gpu
 from ...runtime.run import Run
+from ...runtime.scheduling.budget import Batch
 
 Item = TypeVar("Item")
 

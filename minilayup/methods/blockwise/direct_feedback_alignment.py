@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.threads import Program
 from .auxiliary import count_batch_dims, create_fixed_weights
 from .base import BlockwiseMethod
 from .chain import Chain

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from ...errors import number
 from ...rules import AdamW
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.threads import Program
 from .auxiliary import AuxiliaryNetwork
 from .base import BlockwiseMethod
 from .chain import Chain

@@ -12,9 +12,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...errors import choose
+from ...runtime.method import Method
 from ...runtime.run import Run
-from ...runtime.threads import Program
-from ..base import Method
+from ...runtime.scheduling.threads import Program
 from .auxiliary import create_fixed_weights
 
 

@@ -8,8 +8,8 @@ from math import prod
 
 from torch import Tensor, nn
 
-from ...runtime.budget import Batch
 from ...runtime.run import Run
+from ...runtime.scheduling.budget import Batch
 from .auxiliary import AuxiliaryNetwork, count_batch_dims
 from .chain import Chain
 from .local import LocalLearning, Teacher

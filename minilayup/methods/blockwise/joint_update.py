@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from ...runtime.gpu.streams import TensorHandoff
-from ...runtime.gradients import GradientTransform, dense_values
-from ...runtime.hooks import Grads
-from ...runtime.replica import Layer
 from ...runtime.run import Run
 from ...runtime.view import View
+from ...weights.gradients import GradientTransform, dense_values
+from ...weights.hooks import Grads
+from ...weights.replica import Layer
 from .chain import Chain
 
 NORM_BYTES = 4  # The blocks only have to agree on one float32, the gradient norm.

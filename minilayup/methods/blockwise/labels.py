@@ -9,8 +9,8 @@ from torch import Tensor
 from ...data.batches import tensors
 from ...data.samples import get_label_field, labels_in
 from ...errors import ArgumentError
-from ...runtime.budget import Batch
 from ...runtime.run import Run
+from ...runtime.scheduling.budget import Batch
 from .probe import load_first_samples
 
 

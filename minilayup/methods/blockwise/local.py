@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from ...runtime.budget import Batch
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.budget import Batch
+from ...runtime.scheduling.threads import Program
 from .base import BlockwiseMethod
 from .chain import Chain
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from torch import Tensor, nn
 
 from ...errors import ArgumentError, positive_int
-from ...runtime.replica import trainable
+from ...weights.replica import trainable
 
 
 def sequential_modules(model: nn.Module) -> list[nn.Module]:

@@ -9,11 +9,11 @@ from torch import Tensor
 
 from ...errors import ArgumentError, choose
 from ...rules import SGD
-from ...runtime.hooks import Grads
-from ...runtime.replica import Layer
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.threads import Program
 from ...runtime.view import View
+from ...weights.hooks import Grads
+from ...weights.replica import Layer
 from .base import BlockwiseMethod
 from .chain import Chain
 from .stage import Stage

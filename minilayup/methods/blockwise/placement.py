@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from ...runtime.copying import copy_model
-from ...runtime.replica import copy_non_trainable, non_trainable_tensors
 from ...runtime.run import Run
+from ...weights.copying import copy_model
+from ...weights.replica import copy_non_trainable, non_trainable_tensors
 from .partition import Block
 
 

@@ -12,9 +12,9 @@ from torch import Tensor, nn
 
 from ...data.batches import to_device
 from ...errors import ArgumentError, warn
-from ...runtime.copying import copy_model, has_same_values, is_compiled
-from ...runtime.replica import non_trainable_tensors
 from ...runtime.run import Run
+from ...weights.copying import copy_model, has_same_values, is_compiled
+from ...weights.replica import non_trainable_tensors
 from .auxiliary import seeded_rng
 from .partition import Block, sequential_modules
 from .placement import copy_block

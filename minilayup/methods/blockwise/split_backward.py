@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
-from ...runtime.hooks import graph_nodes
+from ...weights.hooks import graph_nodes
 
 
 class SplitPoint(NamedTuple):

@@ -12,15 +12,15 @@ from torch import Tensor, nn
 
 from ...core.gpu import get_current_stream
 from ...errors import ArgumentError
-from ...runtime.budget import Batch
-from ...runtime.gpu.view import GPUView
-from ...runtime.gradients import GradientTransform, LossScale
-from ...runtime.hooks import Grads
-from ...runtime.memory import Memory
-from ...runtime.replica import Layer, Replica
+from ...runtime.gpu_view import GPUView
 from ...runtime.run import Run
+from ...runtime.scheduling.budget import Batch
 from ...runtime.view import AUXILIARY, View
 from ...task import Task
+from ...weights.gradients import GradientTransform, LossScale
+from ...weights.hooks import Grads
+from ...weights.memory import Memory
+from ...weights.replica import Layer, Replica
 from .partition import Block
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ...runtime.budget import Batch
-from ...runtime.memory import Memory
-from ...runtime.replica import Layer
+from ...runtime.scheduling.budget import Batch
+from ...weights.memory import Memory
+from ...weights.replica import Layer
 
 
 class StaleWeights:

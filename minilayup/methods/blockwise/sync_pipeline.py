@@ -10,11 +10,11 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ...errors import warn
-from ...runtime.budget import Batch
-from ...runtime.gradients import GradientTransform
 from ...runtime.run import Run
-from ...runtime.threads import Program
+from ...runtime.scheduling.budget import Batch
+from ...runtime.scheduling.threads import Program
 from ...runtime.view import INPUT_GRADIENTS
+from ...weights.gradients import GradientTransform
 from .base import BlockwiseMethod
 from .chain import Chain
 from .joint_update import JointUpdate

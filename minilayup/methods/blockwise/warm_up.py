@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from ...runtime.gpu.formats import autocasting, to_channels_last
-from ...runtime.hooks import remove_backward_hooks
-from ...runtime.replica import Replica
 from ...runtime.run import Run
+from ...weights.hooks import remove_backward_hooks
+from ...weights.replica import Replica
 from .channel import hand_off
 from .partition import Block
 from .placement import copy_block

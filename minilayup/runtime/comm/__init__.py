@@ -1,1 +1,1 @@
-"""Communication between workers: collectives, point-to-point messages and gossip between GPUs."""
+"""Communication between workers: the simulated network, collectives and the delivery of gossip."""

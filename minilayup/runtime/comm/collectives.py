@@ -16,12 +16,12 @@ from torch import Tensor
 
 from ...errors import SetupError
 from ...gossip import Exchange
-from ..budget import Budget, find_next_evaluation
+from ...weights.memory import Memory, count_bytes
+from ...weights.replica import Replica
 from ..gpu.streams import TensorHandoff
-from ..links import Link, Network, as_network
-from ..memory import Memory, count_bytes
-from ..replica import Replica
-from ..threads import Clock
+from ..scheduling.budget import Budget, find_next_evaluation
+from ..scheduling.threads import Clock
+from .links import Link, Network, as_network
 from .pending import (
     Delivery,
     GroupDelivery,

@@ -5,12 +5,12 @@ from __future__ import annotations
 import random
 
 from ...gossip import Exchange, Message
+from ...weights.memory import Memory
+from ...weights.replica import Replica
 from ..gpu.streams import SideStreams
-from ..links import Link, Network
-from ..memory import Memory
-from ..replica import Replica
-from ..threads import Clock
-from ..transport import LinkTransport
+from ..scheduling.threads import Clock
+from .links import Link, Network
+from .transport import LinkTransport
 
 
 class GPUTransport(LinkTransport):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from torch import Tensor
 
 from ...gossip import Message, PushSum
+from ...weights.memory import Memory, SharedMemory
+from ...weights.replica import Layer, Replica
 from ..gpu.streams import synchronize
-from ..memory import Memory, SharedMemory
-from ..replica import Layer, Replica
 
 
 class Inbox(PushSum):

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ..errors import ArgumentError, SetupError, check_type, choose, number
-from .threads import Clock
+from ...errors import ArgumentError, SetupError, check_type, choose, number
+from ..scheduling.threads import Clock
 
 SERVER = -1  # The interface of shared state that belongs to no worker, such as a parameter server.
 

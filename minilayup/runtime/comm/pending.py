@@ -15,10 +15,10 @@ import torch.distributed.nn  # imported early: it would keep an existing process
 from torch import Tensor
 
 from ...core.all_reduce import AllReduce
+from ...weights.memory import count_bytes
 from ..gpu.streams import TensorHandoff, check_arrival, is_gpu
-from ..links import Network
-from ..memory import count_bytes
-from ..threads import Clock
+from ..scheduling.threads import Clock
+from .links import Network
 
 
 class Reduction(Protocol):

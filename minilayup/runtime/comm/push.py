@@ -7,7 +7,7 @@ from collections.abc import Callable
 import torch
 
 from ...gossip import Exchange, Message
-from ..replica import Replica
+from ...weights.replica import Replica
 from .pending import Delivery
 
 

@@ -1,7 +1,7 @@
 """Delivery of gossip messages between replicas: immediately, or over a simulated `Network`.
 
 The exchange rule (`minilayup.gossip`) decides what a message contains and how it is merged. The transport decides when
-it arrives. `minilayup.runtime` has subclasses for GPUs and for multi-node runs.
+it arrives. It has subclasses for GPUs and for multi-node runs.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 import random
 from functools import partial
 
-from ..errors import warn
-from ..gossip import Average, Exchange, Message
+from ...errors import warn
+from ...gossip import Average, Exchange, Message
+from ...weights.memory import CPU_CHUNK, Memory
+from ...weights.replica import Layer, Replica
+from ..scheduling.threads import Clock
 from .links import Link as Link
 from .links import Network, as_network
-from .memory import CPU_CHUNK, Memory
-from .replica import Layer, Replica
-from .threads import Clock
 
 
 def warn_about_skipped_sends(attempted: int, sent: int) -> None:

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from ...core.gpu import get_current_stream, is_gpu
-from ..copying import copy_model, is_alias, rebind
+from ...weights.copying import copy_model, is_alias, rebind
 
 LOG_LENGTH = 64  # A longer container may be a log, so its copies share their items.
 LARGE = 4096  # Elements from which a quick comparison skips a tensor, or the earlier items of a growing list.
@@ -211,7 +211,8 @@ def list_hooks(module: nn.Module) -> list[int]:
 
 
 def _is_runtime_hook(function: Any) -> bool:
-    return str(getattr(function, "__module__", "")).startswith(("minilayup.runtime.", "minilayup.methods."))
+    folders = ("minilayup.runtime.", "minilayup.methods.", "minilayup.loops.", "minilayup.trainer.")
+    return str(getattr(function, "__module__", "")).startswith(folders)
 
 
 class _Comparison:

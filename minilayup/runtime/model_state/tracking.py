@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from ...core.gpu import synchronize
-from ..clocks import VirtualClock
-from ..replica import Replica
-from ..threads import Clock, Program
+from ...weights.replica import Replica
+from ..scheduling.clocks import VirtualClock
+from ..scheduling.threads import Clock, Program
 from .changes import Copier, ModelCopy, Path, find_changes, transfer
 from .encoding import Record, apply_record, encode
 

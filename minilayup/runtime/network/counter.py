@@ -13,8 +13,8 @@ from collections import defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from ..multinode.mesh import Mesh
-from ..multinode.sockets import Frame, FrameType
+from .mesh import Mesh
+from .sockets import Frame, FrameType
 
 CLAIM = struct.Struct("<qq")  # The sender's `Counter.next`, and the rank that must answer.
 GRANT = struct.Struct("<q")

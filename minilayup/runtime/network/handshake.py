@@ -8,10 +8,10 @@ from typing import Any
 from torch import nn
 
 from ...errors import ArgumentError, DataError, WorkerLost
-from ..packing import pack, unpack
+from ...host.packing import pack, unpack
 from .mesh import Mesh
+from .named_weights import find_differences, hash_by_name, name_weights
 from .rendezvous import Ranks, connect_ranks
-from .serialization import find_differences, hash_by_name, name_weights
 
 ANNOUNCE_SECONDS = 20.0  # Time for which a rank that cannot start waits to tell the other ranks why.
 WEIGHT_ORDER = "order of weights"  # A setting of the modes that match layers by their position.

@@ -7,7 +7,7 @@ import weakref
 from contextlib import ExitStack
 
 from ...errors import WorkerLost
-from ..multinode.mesh import Mesh
+from .mesh import Mesh
 
 PROBES = 5  # Unanswered keepalive probes after which a host counts as lost.
 

@@ -22,7 +22,7 @@ import torch
 import zmq
 
 from ...errors import WorkerLost
-from ..packing import pack, unpack
+from ...host.packing import pack, unpack
 from .sockets import Frame, FrameType, Listener, PeerConnection
 
 POLL_INTERVAL_MS = 20  # Longest sleep of the mesh thread between progress reports.

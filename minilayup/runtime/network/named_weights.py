@@ -6,7 +6,7 @@ from operator import itemgetter
 
 from torch import Tensor, nn
 
-from ..copying import hash_tensors
+from ...weights.copying import hash_tensors
 
 
 def name_weights(model: nn.Module) -> dict[str, Tensor]:

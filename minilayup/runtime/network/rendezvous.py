@@ -33,7 +33,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from ...errors import ArgumentError, WorkerLost
-from ..engines.process_state import LOOPBACK
+from ...host.process_state import LOOPBACK
 from .mesh import EXIT_SECONDS, GRACE_SECONDS, Mesh
 from .sockets import Listener
 

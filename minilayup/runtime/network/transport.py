@@ -21,11 +21,11 @@ from torch import Tensor
 
 from ...core.gpu import create_stream, get_current_stream
 from ...gossip import Exchange, Message
+from ...weights.memory import Memory
+from ...weights.replica import Layer, Replica
 from ..comm.gpu_transport import GPUTransport
 from ..gpu.streams import SideStreams, TensorHandoff, is_gpu, record_completion, synchronize
-from ..memory import Memory
-from ..replica import Layer, Replica
-from ..threads import Clock
+from ..scheduling.threads import Clock
 from .mesh import Mesh
 from .sockets import Frame, FrameType
 

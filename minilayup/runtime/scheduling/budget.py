@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from ..errors import ArgumentError, number, positive_int
-from .memory import Memory
+from ...errors import ArgumentError, number, positive_int
+from ...weights.memory import Memory
 from .threads import Clock
 
 

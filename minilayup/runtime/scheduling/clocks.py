@@ -25,8 +25,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..core.threads import DEADLOCK_MESSAGE
-from .limits import cores
+from ...core.threads import DEADLOCK_MESSAGE
+from ...host.limits import cores
 from .threads import Clock, Deadlock, Program, Stop
 
 

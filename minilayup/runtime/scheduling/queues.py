@@ -6,12 +6,12 @@ from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
-from ..core import threads as core
-from ..core.threads import Item
+from ...core import threads as core
+from ...core.threads import Item
 
 
 class Scheduler(Protocol):
-    """The part of `minilayup.runtime.threads.Clock` that queues and barriers need to suspend and resume threads."""
+    """The part of `threads.Clock` that queues and barriers need to suspend and resume threads."""
 
     stopped: bool
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ..errors import number, positive_int
+from ...errors import number, positive_int
 from .threads import Clock, Program
 
 

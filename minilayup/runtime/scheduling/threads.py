@@ -1,8 +1,8 @@
 """The threads of `minilayup.core.threads`, with time, pauses and warm-ups.
 
 A `Program` is the function that one thread runs. Every wait (for time to pass, a queue, a barrier or a message) goes
-through a `Clock`, so the same method runs in wall-clock time or in virtual time; `minilayup.runtime.clocks` implements
-both. Every wait is also a cancellation point: it raises `Stop` once the run is stopped.
+through a `Clock`, so the same method runs in wall-clock time or in virtual time; `clocks` implements both.
+Every wait is also a cancellation point: it raises `Stop` once the run is stopped.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from typing import Any
 
 import torch
 
-from ..core.threads import Deadlock as Deadlock
-from ..core.threads import Stop as Stop
-from ..core.threads import ThreadGroup
-from .engines.process_state import preserve_torch_state
+from ...core.threads import Deadlock as Deadlock
+from ...core.threads import Stop as Stop
+from ...core.threads import ThreadGroup
+from ...host.process_state import preserve_torch_state
 from .queues import Barrier, Queue
 
 TICK_SECONDS = 0.1

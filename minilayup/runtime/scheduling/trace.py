@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..threads import Program
+from .threads import Program
 
 NO_LAYER = -1
 WAITING_KINDS = ("all-reduce", "transfer")  # A thread is idle during these events.

@@ -1,1 +1,1 @@
-"""Checkpoints: the file format, and the serialization of a run's configuration and buffers."""
+"""Checkpoints: the file format, and what a run stores in it."""

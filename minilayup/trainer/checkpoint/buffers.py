@@ -6,9 +6,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from ..copying import address, has_same_values
-from ..replica import get_frozen_parameters
-from ..run import Run
+from ...runtime.run import Run
+from ...weights.copying import address, has_same_values
+from ...weights.replica import get_frozen_parameters
 
 
 def save_buffers(run: Run) -> list[Any]:

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 import torch
 
-from ..gpu.streams import get_device_module, is_gpu
+from ...runtime.gpu.streams import get_device_module, is_gpu
 
 DeviceRNGStates = dict[str, list[int]]
 

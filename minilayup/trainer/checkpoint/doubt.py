@@ -17,7 +17,7 @@ import torch
 
 from ...data.batches import tensors
 from ...errors import DIVERGENCE_ADVICE, DataError, warn
-from ..copying import hash_tensors
+from ...weights.copying import hash_tensors
 from .file import FileVersion, get_file_version, limit_permissions, read, write
 from .frozen import hash_text, omit_frozen_weights, write_frozen_weights
 

@@ -23,13 +23,13 @@ from torch import Tensor, nn
 
 from ...data.batches import tensors
 from ...errors import DataError, warn
+from ...host.process_state import RNG_LOCK, seeded
+from ...runtime.run import Run
 from ...task import ModelMaker, Task
-from ..copying import address, hash_tensors
-from ..engines.process_state import RNG_LOCK, seeded
-from ..modes import enter_training_mode
-from ..plan import Plan
-from ..replica import get_frozen_parameters
-from ..run import Run
+from ...weights.copying import address, hash_tensors
+from ...weights.modes import enter_training_mode
+from ...weights.replica import get_frozen_parameters
+from ..config.plan import Plan
 from .file import (
     FileVersion,
     create_temporary,

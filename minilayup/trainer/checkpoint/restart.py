@@ -10,8 +10,8 @@ from typing import Any
 
 from ...errors import ArgumentError, DataError
 from ...methods.serialization import CUSTOM_TAG
-from ..plan import Plan
-from .config import serialize_plan
+from ..config.plan import Plan
+from ..config.serialization import serialize_plan
 from .file import read
 
 STOPPING_CONDITIONS = ("samples", "seconds", "target")

@@ -22,10 +22,10 @@ from torch import Tensor, nn
 
 from ...data.batches import tensors
 from ...errors import DataError, warn
-from ..copying import address, has_same_values, hash_tensors
-from ..memory import is_compatible
-from ..replica import get_frozen_parameters
-from ..run import Run
+from ...runtime.run import Run
+from ...weights.copying import address, has_same_values, hash_tensors
+from ...weights.memory import is_compatible
+from ...weights.replica import get_frozen_parameters
 from .doubt import get_attempts
 from .file import sanitize
 from .frozen import flatten, name_frozen_parameters, read_frozen_weights

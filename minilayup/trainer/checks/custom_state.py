@@ -19,13 +19,13 @@ from torch import Tensor
 
 from ...errors import ArgumentError
 from ...methods.adapter import RunAdapter
-from ...methods.base import Method
-from ..copying import copy_model
-from ..memory import Memory
-from ..plan import Plan
-from ..queues import Barrier, Queue
-from ..replica import Replica
-from ..threads import Program
+from ...runtime.method import Method
+from ...runtime.scheduling.queues import Barrier, Queue
+from ...runtime.scheduling.threads import Program
+from ...weights.copying import copy_model
+from ...weights.memory import Memory
+from ...weights.replica import Replica
+from ..config.plan import Plan
 
 Storages = dict[int, list[Tensor]]  # Tensors, grouped by the identity of their storage.
 

@@ -11,18 +11,18 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import ArgumentError
+from ...host.process_state import preserve_global_state
 from ...methods import CO2, LAPSGD, DiLoCo, LocalSGD, Method, SlowMo, StreamingDiLoCo
-from ..copying import address, copy_model
-from ..gpu.formats import apply_formats
-from ..plan import Plan
-from ..replica import Replica, device_of, find_statistics, non_trainable_tensors
+from ...runtime.gpu.formats import apply_formats
+from ...runtime.run import Run
+from ...weights.copying import address, copy_model
+from ...weights.replica import Replica, device_of, find_statistics, non_trainable_tensors
+from ..checkpoint.group import Group
+from ..config.plan import Plan
 from ..results.evaluate import Evaluator, find_non_finite_layers
 from ..results.score import eval_mode
-from ..run import Run
 from .custom_state import is_builtin
-from .group import Group
 from .preflight import load_trial_batch
-from .process_state import preserve_global_state
 
 # The factors apply to the initial magnitude, or to 1 if that is smaller, because losses and weights may start at zero.
 DOUBTFUL_LOSS_GROWTH = 1e4

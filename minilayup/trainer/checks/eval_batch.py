@@ -8,13 +8,13 @@ import torch
 from torch import Tensor, nn
 
 from ...data.batches import tensors, to_device
+from ...host.process_state import preserve_global_state
 from ...task import Task
 from ...tasks import classification_accuracy, classification_loss
-from ..copying import copy_model, is_compiled, lazy_clone
-from ..memory import count_bytes
-from ..replica import device_of
+from ...weights.copying import copy_model, is_compiled, lazy_clone
+from ...weights.memory import count_bytes
+from ...weights.replica import device_of
 from ..results.score import BUILTIN_EVAL_BATCH_SIZE, score_batch
-from .process_state import preserve_global_state
 
 MIN_WEIGHT_BYTES = 2**25  # Smaller models stay in the cache from one batch to the next.
 ACTIVATION_FRACTION = 0.25  # Limit on the sum of all activations of a batch, relative to the weights.

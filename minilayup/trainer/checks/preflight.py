@@ -17,14 +17,14 @@ from torch import Tensor, nn
 
 from ...data.batches import describe_batch, tensors, to_device
 from ...errors import ArgumentError, check_type, choose, ignore_warnings, number, positive_int
+from ...host.process_state import SharedContext, preserve_global_state
+from ...runtime.gpu.formats import AUTOCAST_DTYPES, Loss
 from ...task import Task
-from ..copying import copy_model, lazy_clone
-from ..gpu.formats import AUTOCAST_DTYPES, Loss
-from ..hooks import leaves
-from ..plan import Plan
-from ..replica import device_of
+from ...weights.copying import copy_model, lazy_clone
+from ...weights.hooks import leaves
+from ...weights.replica import device_of
+from ..config.plan import Plan
 from ..results.score import call_metric, eval_mode, load_test_batch, score_batch, split_test_set
-from .process_state import SharedContext, preserve_global_state
 
 _FORCE_EAGER = SharedContext(lambda: torch.compiler.set_stance("force_eager"))
 

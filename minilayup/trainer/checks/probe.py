@@ -15,18 +15,18 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import ignore_warnings
+from ...host.process_state import preserve_global_state
+from ...runtime.gpu.formats import apply_formats
+from ...runtime.gpu.streams import select_device
+from ...runtime.traits import Traits
+from ...weights.copying import address, copy_model, is_compiled, lazy_clone
+from ...weights.flattening import disable_flattening
+from ...weights.hooks import graph_nodes, leaves
 from ..checkpoint.device_rng import get_device_rng_states
-from ..copying import address, copy_model, is_compiled, lazy_clone
-from ..flattening import disable_flattening
-from ..gpu.formats import apply_formats
-from ..gpu.streams import select_device
-from ..hooks import graph_nodes, leaves
-from ..plan import Plan
-from ..traits import Traits
+from ..config.plan import Plan
 from .custom_state import walk
 from .divergence import get_magnitude
 from .preflight import check_score, find_unused, isolate_trial, load_trial_batch, try_loss
-from .process_state import preserve_global_state
 from .reassignment import has_moved
 
 ComputeLoss = Callable[[nn.Module, int], Tensor]  # Takes a model and the index of a trial batch, 0 or 1.

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import ArgumentError
-from ..copying import is_alias
-from ..gpu.formats import Loss
-from ..memory import is_compatible
+from ...runtime.gpu.formats import Loss
+from ...weights.copying import is_alias
+from ...weights.memory import is_compatible
 
 
 class _BufferSlot(NamedTuple):

@@ -6,8 +6,8 @@ import math
 from itertools import groupby, pairwise
 
 from ...errors import warn
-from ..plan import Plan
-from ..schedules import get_multiplier
+from ...schedules import get_multiplier
+from ..config.plan import Plan
 
 POINTS = 100  # Evenly spaced steps at which the rate is read.
 MAX_STEPS = 50_000  # How far to look ahead. A scheduler has to compute every step on the way.

@@ -14,10 +14,10 @@ import torch
 
 from ...core.gpu import select_gpus
 from ...errors import ArgumentError, check_type, warn
-from ...methods.base import Method
 from ...methods.blockwise.base import BlockwiseMethod
-from ..gpu.streams import check_arrival, is_gpu, select_device
-from ..model_checks import reject_mps
+from ...runtime.gpu.streams import check_arrival, is_gpu, select_device
+from ...runtime.method import Method
+from ...weights.model_checks import reject_mps
 
 UNINSTALL = "pip uninstall -y torch torchvision"  # Otherwise pip keeps another build of the same version.
 WHEELS = "https://download.pytorch.org/whl"

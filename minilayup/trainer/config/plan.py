@@ -10,14 +10,14 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..methods.base import Method
-from ..rules import Rule, Schedule
-from ..task import Task
-from .copying import hash_tensors
-from .links import Links
-from .replica import get_frozen_parameters
-from .stragglers import MovingStraggler
-from .traits import Traits
+from ...rules import Rule, Schedule
+from ...runtime.comm.links import Links
+from ...runtime.method import Method
+from ...runtime.scheduling.stragglers import MovingStraggler
+from ...runtime.traits import Traits
+from ...task import Task
+from ...weights.copying import hash_tensors
+from ...weights.replica import get_frozen_parameters
 
 
 @dataclass(frozen=True)

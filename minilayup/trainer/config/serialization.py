@@ -13,7 +13,7 @@ from ... import rules, tasks
 from ...errors import ArgumentError
 from ...methods.serialization import deserialize, serialize
 from ...task import Task
-from ..plan import Plan
+from .plan import Plan
 
 OMITTED_DEFAULTS = {"moving": None, "hold": 1, "score_worker0": True}  # Settings that results list only if set.
 

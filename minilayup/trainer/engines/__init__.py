@@ -1,1 +1,1 @@
-"""Engines: validate and assemble a run for `minilayup.train`, then execute it in threads or processes."""
+"""The engines for one machine, which assemble a run and execute it in threads or processes."""

@@ -11,32 +11,32 @@ from typing import Any
 import torch
 
 from ...errors import warn
-from ..budget import Budget
-from ..clocks import RealClock
-from ..comm.collectives import Collectives
-from ..comm.gpu_transport import GPUTransport
-from ..copying import copy_model, stop_sharing
-from ..flattening import disable_flattening
-from ..gpu.formats import Loss, apply_formats
-from ..gpu.streams import bind_to_stream, is_gpu
-from ..gpu.view import GPUState, GPUView
-from ..links import as_network
-from ..memory import Memory
-from ..model_state.changes import ModelCopy, transfer
-from ..model_state.tracking import TrackedLoss
-from ..plan import Plan
-from ..replica import Replica, trainable
+from ...runtime.comm.collectives import Collectives
+from ...runtime.comm.gpu_transport import GPUTransport
+from ...runtime.comm.links import as_network
+from ...runtime.comm.transport import LinkTransport, Transport
+from ...runtime.gpu.formats import Loss, apply_formats
+from ...runtime.gpu.streams import bind_to_stream, is_gpu
+from ...runtime.gpu_view import GPUState, GPUView
+from ...runtime.model_state.changes import ModelCopy, transfer
+from ...runtime.model_state.tracking import TrackedLoss
+from ...runtime.run import Run
+from ...runtime.scheduling.budget import Budget
+from ...runtime.scheduling.clocks import RealClock
+from ...runtime.scheduling.stragglers import Slowdowns
+from ...runtime.scheduling.threads import Clock, Program
+from ...runtime.scheduling.trace import Trace
+from ...runtime.view import Observer, View
+from ...weights.copying import copy_model, stop_sharing
+from ...weights.flattening import disable_flattening
+from ...weights.memory import Memory
+from ...weights.replica import Replica, trainable
+from ..checks.custom_state import StateMonitor, adopt_tensors, find_storages, is_builtin
+from ..checks.preflight import check_slow, isolate_trial, load_trial_batch
+from ..checks.reassignment import ReassignmentGuard
+from ..config.plan import Plan
 from ..results.evaluate import Evaluator
 from ..results.observers import RealObserver, TracedRun
-from ..results.trace import Trace
-from ..run import Run
-from ..stragglers import Slowdowns
-from ..threads import Clock, Program
-from ..transport import LinkTransport, Transport
-from ..view import Observer, View
-from .custom_state import StateMonitor, adopt_tensors, find_storages, is_builtin
-from .preflight import check_slow, isolate_trial, load_trial_batch
-from .reassignment import ReassignmentGuard
 from .warm_up import add_warm_ups
 
 MakeObserver = Callable[[Run, Evaluator, Slowdowns], Observer]

@@ -11,23 +11,23 @@ from typing import ClassVar
 import torch
 
 from ...errors import Diverged, SetupError, choose, number, warn
+from ...host.process_state import get_library_rng_states, set_library_rng_states
+from ...runtime.costs import BUCKET_BYTES, Cost, HostCosts, count_flops, layer_costs, resolve_cost
+from ...runtime.gpu.streams import synchronize
+from ...runtime.run import Run
+from ...runtime.scheduling.clocks import RealClock, VirtualClock
+from ...runtime.scheduling.stragglers import Slowdowns
+from ...runtime.scheduling.threads import Program, ProgramError
+from ...runtime.view import Observer
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..checkpoint.file import random_state, set_random_state
-from ..clocks import RealClock, VirtualClock
-from ..gpu.streams import synchronize
-from ..plan import Plan
+from ..checks.custom_state import describe_uncounted_threads, is_builtin
+from ..config.plan import Plan
 from ..results import crowded
 from ..results.drift import DriftMeter
 from ..results.evaluate import Evaluator
 from ..results.observers import VirtualObserver, make_jitter_rng
-from ..run import Run
-from ..stragglers import Slowdowns
-from ..threads import Program, ProgramError
-from ..view import Observer
 from .assembly import Assembly
-from .costs import BUCKET_BYTES, Cost, HostCosts, count_flops, layer_costs, resolve_cost
-from .custom_state import describe_uncounted_threads, is_builtin
-from .process_state import get_library_rng_states, set_library_rng_states
 from .segments import Segment
 from .watch import Watch
 

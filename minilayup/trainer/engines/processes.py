@@ -18,20 +18,8 @@ import torch
 
 from ...errors import ArgumentError, WorkerLost, choose, number
 from ...gossip import Cumulative
-from ...methods.base import Method
-from ..clocks import RealClock
-from ..copying import alias_on, copy_model
-from ..gpu.streams import is_gpu, release_gpu_memory
-from ..memory import SharedMemory
-from ..plan import Plan
-from ..results.evaluate import Evaluator
-from ..results.snapshot import Snapshot, average_into
-from ..run import Run
-from .assembly import Assembly
-from .custom_state import check_process_programs, is_builtin
-from .segments import Segment
-from .shared_payload import SharedPayload, allocate_blocks
-from .spawning import (
+from ...host.shared_payload import SharedPayload, allocate_blocks
+from ...host.spawning import (
     check_sendable,
     check_system,
     explain_shared_memory_errors,
@@ -39,6 +27,18 @@ from .spawning import (
     hide_main_module,
     make_coordination_folder,
 )
+from ...runtime.gpu.streams import is_gpu, release_gpu_memory
+from ...runtime.method import Method
+from ...runtime.run import Run
+from ...runtime.scheduling.clocks import RealClock
+from ...weights.copying import alias_on, copy_model
+from ...weights.memory import SharedMemory
+from ...weights.snapshot import Snapshot, average_into
+from ..checks.custom_state import check_process_programs, is_builtin
+from ..config.plan import Plan
+from ..results.evaluate import Evaluator
+from .assembly import Assembly
+from .segments import Segment
 from .watch import Watch
 from .worker_pool import WorkerPool
 

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from ...errors import DIVERGENCE_ADVICE, ArgumentError, DataError, Diverged, WorkerLost, warn
 from ..checkpoint.doubt import describe_split, get_attempts, is_continuation, read_existing, write_with_doubt
 from ..checkpoint.file import FileVersion, check_writable, get_file_version
+from ..checkpoint.group import Group
+from ..checks.divergence import Health
 from ..results.evaluate import Evaluator
-from .divergence import Health
-from .group import Group
 
 
 class _Outcome(NamedTuple):

@@ -17,25 +17,25 @@ from typing import Any
 
 from torch import nn
 
+from ...display.progress import ProgressLog, progress_bar
 from ...errors import DIVERGENCE_ADVICE, Diverged, WorkerLost, warn
+from ...host.signals import DeferredSignals
+from ...runtime.comm.transport import warn_about_skipped_sends
+from ...runtime.gpu.streams import is_gpu
+from ...runtime.run import Run
+from ...runtime.scheduling.trace import Trace
+from ...weights.replica import get_frozen_parameters
 from ..checkpoint.buffers import load_buffers, save_buffers
-from ..checkpoint.config import serialize_plan
 from ..checkpoint.file import random_state, set_random_state
 from ..checkpoint.frozen import LazyState, defer_frozen_weights, find_omitted
+from ..checkpoint.group import ALONE, Group
 from ..checkpoint.weights import describe_model
-from ..gpu.streams import is_gpu
-from ..plan import Plan
-from ..replica import get_frozen_parameters
+from ..checks.divergence import check_health, count_non_finite_state, describe_diverged_weights
+from ..config.plan import Plan
+from ..config.serialization import serialize_plan
 from ..results.evaluate import Evaluator
 from ..results.result import Point, Result
-from ..results.trace import Trace
-from ..run import Run
-from ..transport import warn_about_skipped_sends
-from .divergence import check_health, count_non_finite_state, describe_diverged_weights
-from .group import ALONE, Group
-from .progress import ProgressLog, progress_bar
 from .saving import Saver, get_checked_state
-from .signals import DeferredSignals
 from .watch import Watch
 
 COLLECT_ABOVE_BYTES = 2**25  # A full garbage collection takes too long to be worthwhile for smaller runs.

@@ -14,20 +14,20 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ...host.process_state import preserve_global_state
 from ...rules import SGD, AdamW
-from ..copying import copy_model
-from ..flattening import disable_flattening
-from ..gpu.formats import apply_formats
-from ..gpu.streams import bind_to_stream, get_free_memory, is_gpu, select_device, synchronize
-from ..gpu.view import GPUState, GPUView
-from ..hooks import remove_backward_hooks
-from ..memory import Memory, SharedMemory
-from ..plan import Plan
-from ..replica import Layer, Replica
-from ..run import Run
-from ..threads import Clock, Program
-from .preflight import load_trial_batch
-from .process_state import preserve_global_state
+from ...runtime.gpu.formats import apply_formats
+from ...runtime.gpu.streams import bind_to_stream, get_free_memory, is_gpu, select_device, synchronize
+from ...runtime.gpu_view import GPUState, GPUView
+from ...runtime.run import Run
+from ...runtime.scheduling.threads import Clock, Program
+from ...weights.copying import copy_model
+from ...weights.flattening import disable_flattening
+from ...weights.hooks import remove_backward_hooks
+from ...weights.memory import Memory, SharedMemory
+from ...weights.replica import Layer, Replica
+from ..checks.preflight import load_trial_batch
+from ..config.plan import Plan
 
 DATA_FRACTION = 0.25  # Of a GPU's free memory after the warm-up, the most that copies of the training set may take.
 

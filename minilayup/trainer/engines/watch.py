@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+from ...runtime.run import Run
 from ..results.evaluate import Evaluator
-from ..run import Run
 
 
 class Watch:

@@ -27,21 +27,21 @@ from torch import Tensor
 from torch.distributed import FileStore  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 
+from ...host.children import wait_for_parent_exit
+from ...host.packing import pack, unpack
+from ...host.process_state import get_library_rng_states, reset_start_method, seeded, set_library_rng_states
+from ...host.shared_payload import SharedPayload, verify_blocks
+from ...host.signals import handle_in_this_process
+from ...runtime.comm.collectives import PollingCollectives, ProcessGroupCollectives
+from ...runtime.comm.pending import choose_backend, connect_gpus, init_group_on
+from ...runtime.gpu.streams import select_device
+from ...runtime.run import Diverged
+from ...runtime.scheduling.clocks import RealClock
+from ...runtime.scheduling.threads import ProgramError, Stop
+from ...weights.memory import SharedMemory
 from ..checkpoint.device_rng import DeviceRNGStates, get_device_rng_states, set_device_rng_states
-from ..clocks import RealClock
-from ..comm.collectives import PollingCollectives, ProcessGroupCollectives
-from ..comm.pending import choose_backend, connect_gpus, init_group_on
-from ..gpu.streams import select_device
-from ..memory import SharedMemory
-from ..packing import pack, unpack
-from ..plan import Plan
-from ..run import Diverged
-from ..threads import ProgramError, Stop
+from ..config.plan import Plan
 from .assembly import Assembly
-from .children import wait_for_parent_exit
-from .process_state import get_library_rng_states, reset_start_method, seeded, set_library_rng_states
-from .shared_payload import SharedPayload, verify_blocks
-from .signals import handle_in_this_process
 
 
 @dataclass(frozen=True)

@@ -12,16 +12,16 @@ from typing import Any, NoReturn
 from torch import Tensor
 
 from ...errors import Diverged, SetupError, WorkerLost, warn
-from ..clocks import RealClock, make_pause_state
-from ..packing import pack, unpack
-from ..run import Run
-from ..threads import ProgramError
+from ...host.children import is_running
+from ...host.packing import pack, unpack
+from ...host.process_state import get_worker_environment
+from ...host.shared_payload import SharedPayload
+from ...host.spawning import START_LOCK, StartArgument, hide_main_module, suggest_nccl_fix, suggest_startup_fixes
+from ...runtime.run import Run
+from ...runtime.scheduling.clocks import RealClock, make_pause_state
+from ...runtime.scheduling.threads import ProgramError
 from . import worker
-from .children import is_running
-from .process_state import get_worker_environment
 from .segments import Segment
-from .shared_payload import SharedPayload
-from .spawning import START_LOCK, StartArgument, hide_main_module, suggest_nccl_fix, suggest_startup_fixes
 
 STARTUP_TIMEOUT = 120.0  # minimum seconds to wait for workers; importing PyTorch from a cold disk is slow
 EXIT_TIMEOUT = 2.0  # seconds that a worker gets to exit before it is killed

@@ -1,1 +1,1 @@
-"""Results of a training run: event trace, evaluation, the `Result` class, tables and plots."""
+"""Results of a training run: observers, evaluation and the `Result` class."""

@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..memory import find_function, trim_heap
-from ..replica import trainable
-from ..view import View
+from ...runtime.view import View
+from ...weights.memory import find_function, trim_heap
+from ...weights.replica import trainable
 from .observers import VirtualObserver
 
 MIN_THREADS = 128  # With fewer threads, the saving is not worth an extra hook.

@@ -19,19 +19,19 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import DIVERGENCE_ADVICE, Diverged, is_bool
-from ...methods.base import Method
-from ..budget import Batch, find_next_evaluation
-from ..copying import copy_model, has_same_values, keep_on_gpu, lazy_clone, with_own_storage
-from ..engines.process_state import preserve_global_state
-from ..gpu.streams import get_free_memory, is_gpu, release_gpu_memory, synchronize
-from ..memory import SharedMemory, count_bytes, trim_heap
-from ..replica import Layer, Replica, device_of, non_trainable_tensors
-from ..run import Run
-from ..view import View
+from ...host.process_state import preserve_global_state
+from ...runtime.gpu.streams import get_free_memory, is_gpu, release_gpu_memory, synchronize
+from ...runtime.method import Method
+from ...runtime.run import Run
+from ...runtime.scheduling.budget import Batch, find_next_evaluation
+from ...runtime.view import View
+from ...weights.copying import copy_model, has_same_values, keep_on_gpu, lazy_clone, with_own_storage
+from ...weights.memory import SharedMemory, count_bytes, trim_heap
+from ...weights.replica import Layer, Replica, device_of, non_trainable_tensors
+from ...weights.snapshot import Snapshot, average_into, combine_buffers, normalize_weights
 from .drift import DriftMeter
 from .result import Point, Result
 from .score import eval_batch_size, is_target_met, score
-from .snapshot import Snapshot, average_into, combine_buffers, normalize_weights
 
 EvaluationCallback = Callable[[Point, nn.Module], object]
 TRIM_ABOVE_BYTES = 2**25  # For smaller models, trimming the heap saves too little to be worth its time.

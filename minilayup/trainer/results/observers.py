@@ -16,18 +16,18 @@ from functools import partial, update_wrapper
 from itertools import pairwise
 from typing import Any
 
-from ..budget import Batch
-from ..copying import is_compiled
-from ..gpu.streams import create_blocking_event, is_gpu, record_completion
-from ..gpu.view import GPUView
-from ..hooks import Grads
-from ..replica import Layer, trainable
-from ..run import Run
-from ..stragglers import Slowdowns
-from ..threads import Clock
-from ..view import AUXILIARY, INPUT_GRADIENTS, Observer, View
+from ...runtime.gpu.streams import create_blocking_event, is_gpu, record_completion
+from ...runtime.gpu_view import GPUView
+from ...runtime.run import Run
+from ...runtime.scheduling.budget import Batch
+from ...runtime.scheduling.stragglers import Slowdowns
+from ...runtime.scheduling.threads import Clock
+from ...runtime.scheduling.trace import NO_LAYER, Trace
+from ...runtime.view import AUXILIARY, INPUT_GRADIENTS, Observer, View
+from ...weights.copying import is_compiled
+from ...weights.hooks import Grads
+from ...weights.replica import Layer, trainable
 from .auxiliary_cost import AuxiliaryCostMeter
-from .trace import NO_LAYER, Trace
 
 LossCallback = Callable[[View, Batch, float], None]
 

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
+from ...display.json_output import replace_non_finite, write_json
 from ...errors import ArgumentError, choose, positive_int, warn
+from ...runtime.gpu.simulated import is_simulated
+from ...runtime.scheduling.trace import Trace
 from ..checkpoint.doubt import describe_split, read_existing, write_with_doubt
 from ..checkpoint.single_rank import write_single_rank
-from ..gpu.simulated import is_simulated
 from .score import is_target_met
-from .serialization import replace_non_finite, write_json
-from .trace import Trace
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

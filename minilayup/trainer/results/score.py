@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from ...data.batches import count_samples, describe_batch, to_device
 from ...errors import ArgumentError
 from ...task import Task
-from ..modes import get_modes, set_modes
-from ..replica import device_of
+from ...weights.modes import get_modes, set_modes
+from ...weights.replica import device_of
 
 BUILTIN_EVAL_BATCH_SIZE = 500
 

@@ -1,4 +1,4 @@
-"""Multi-node training: rendezvous, messaging between ranks, failure detection and gathering of the result.
+"""The torchrun engine, which trains one worker per rank and gathers the result.
 
 ``import minilayup`` loads only `engine`. The other modules, and ZeroMQ with them, are loaded on first use.
 """

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import ArgumentError, DataError, number
+from ..config.plan import Plan
 from ..engines.segments import run_segments
 from ..engines.watch import Watch
-from ..plan import Plan
 from ..results.result import Result
 
 
@@ -52,7 +52,7 @@ def report_startup_errors() -> Iterator[None]:
         yield
     except (ArgumentError, DataError) as error:
         if os.environ.get("WORLD_SIZE", "1") != "1":
-            from .handshake import announce_error  # Deferred because it loads ZeroMQ.
+            from ...runtime.network.handshake import announce_error  # Deferred because it loads ZeroMQ.
 
             announce_error(error)
         raise

@@ -12,14 +12,14 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any, NamedTuple
 
-from ..clocks import RealClock
+from ...runtime.network.mesh import Mesh
+from ...runtime.network.sockets import Frame, FrameType
+from ...runtime.network.transport import MeshTransport
+from ...runtime.run import Run
+from ...runtime.scheduling.clocks import RealClock
+from ...weights.snapshot import Snapshot
 from ..results.evaluate import Evaluator
 from ..results.result import Point
-from ..results.snapshot import Snapshot
-from ..run import Run
-from .mesh import Mesh
-from .sockets import Frame, FrameType
-from .transport import MeshTransport
 
 
 class RankClock(RealClock):

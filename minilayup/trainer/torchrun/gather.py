@@ -10,15 +10,15 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import Diverged
-from ...methods.base import Method
-from ..copying import copy_model, has_same_values
-from ..memory import is_compatible
-from ..replica import Replica, trainable
+from ...runtime.method import Method
+from ...runtime.network.mesh import Mesh
+from ...runtime.run import Run
+from ...weights.copying import copy_model, has_same_values
+from ...weights.memory import is_compatible
+from ...weights.replica import Replica, trainable
 from ..results.evaluate import separate_weights
 from ..results.result import Point, Result
-from ..run import Run
 from .evaluation import RankEvaluator
-from .mesh import Mesh
 
 LOCAL_RESULT_FIELDS = ("model", "trace", "state", "settings")  # Each rank fills in these fields itself.
 

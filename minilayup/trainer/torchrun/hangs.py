@@ -8,12 +8,12 @@ from collections.abc import Callable
 from functools import partial
 from types import FrameType
 
-from ..comm.pending import has_backend_for
-from ..engines.reassignment import ReassignmentGuard
-from ..gpu.formats import apply_formats
-from ..gpu.streams import is_gpu
-from ..run import Run
-from ..threads import Program, get_thread_frame
+from ...runtime.comm.pending import has_backend_for
+from ...runtime.gpu.formats import apply_formats
+from ...runtime.gpu.streams import is_gpu
+from ...runtime.run import Run
+from ...runtime.scheduling.threads import Program, get_thread_frame
+from ..checks.reassignment import ReassignmentGuard
 
 # A thread whose innermost Python frame is in one of these modules is waiting for a collective.
 COLLECTIVE_MODULES = ("torch.distributed", "torch.nn.parallel", "minilayup.runtime.comm")

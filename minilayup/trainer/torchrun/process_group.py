@@ -17,12 +17,12 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 
 from ...errors import ArgumentError, WorkerLost
-from ...methods.base import Method
-from ..comm.pending import choose_backend, connect_gpus, init_group_on
-from ..engines.process_state import LOOPBACK_INTERFACES
-from ..gpu.streams import get_device_module, is_gpu
-from .mesh import GRACE_SECONDS, Mesh
-from .rendezvous import Ranks, find_local_address, is_loopback
+from ...host.process_state import LOOPBACK_INTERFACES
+from ...runtime.comm.pending import choose_backend, connect_gpus, init_group_on
+from ...runtime.gpu.streams import get_device_module, is_gpu
+from ...runtime.method import Method
+from ...runtime.network.mesh import GRACE_SECONDS, Mesh
+from ...runtime.network.rendezvous import Ranks, find_local_address, is_loopback
 
 if sys.platform == "linux":
     import fcntl

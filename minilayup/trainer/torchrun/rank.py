@@ -11,29 +11,29 @@ from importlib import import_module
 from typing import Any
 
 from ...errors import DataError, SetupError, WorkerLost
-from ..budget import RankBudget
+from ...host.process_state import get_library_rng_states, seeded, set_library_rng_states
+from ...host.spawning import suggest_nccl_fix
+from ...runtime.network.handshake import announce_error, synchronize_ranks
+from ...runtime.network.mesh import EXIT_SECONDS, SECONDARY_FAILURE, Mesh
+from ...runtime.network.rendezvous import Deadline, Ranks, connect_ranks
+from ...runtime.network.sockets import Frame, FrameType
+from ...runtime.network.transport import MeshTransport
+from ...runtime.run import Diverged, Run
+from ...runtime.scheduling.budget import RankBudget
+from ...runtime.scheduling.threads import Program, ProgramError
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
+from ..checkpoint.group import Group
+from ..config.plan import Plan
 from ..engines.assembly import Assembly
-from ..engines.group import Group
-from ..engines.process_state import get_library_rng_states, seeded, set_library_rng_states
 from ..engines.segments import Segment
-from ..engines.spawning import suggest_nccl_fix
 from ..engines.watch import Watch
-from ..plan import Plan
-from ..run import Diverged, Run
-from ..threads import Program, ProgramError
 from .evaluation import RankClock
 from .gather import DistributedEvaluator
-from .handshake import announce_error, synchronize_ranks
 from .hangs import HangDetector
-from .mesh import EXIT_SECONDS, SECONDARY_FAILURE, Mesh
 from .process_group import ensure_process_group
 from .rank_state import Counts, assemble_rank, save_rank_state, update_peer_counts
 from .rejoin import rejoin_lost_ranks
-from .rendezvous import Deadline, Ranks, connect_ranks
-from .sockets import Frame, FrameType
 from .startup import check_method, check_rank_state, check_replica_count, describe_shared_settings
-from .transport import MeshTransport
 
 PROGRESS_FORMAT = struct.Struct("<4q")  # The three `Counts`, and whether the rank's budget is closed.
 FAILURE_GRACE_SECONDS = 2.0  # Time for the mesh and a blocked collective to both notice a lost rank.

@@ -7,18 +7,18 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ..budget import Budget, RankBudget
+from ...runtime.comm.collectives import MultiNodeCollectives, PollingCollectives
+from ...runtime.network.mesh import Mesh
+from ...runtime.network.transport import MeshTransport
+from ...runtime.run import Run
+from ...runtime.scheduling.budget import Budget, RankBudget
+from ...runtime.scheduling.threads import Clock
 from ..checkpoint.buffers import save_buffers
 from ..checkpoint.file import random_state
-from ..comm.collectives import MultiNodeCollectives, PollingCollectives
+from ..config.plan import Plan
 from ..engines.assembly import Assembly
-from ..plan import Plan
 from ..results.evaluate import Evaluator
-from ..run import Run
-from ..threads import Clock
 from .gather import DistributedEvaluator
-from .mesh import Mesh
-from .transport import MeshTransport
 
 
 class Counts(NamedTuple):

@@ -14,16 +14,16 @@ import torch
 from torch import Tensor
 
 from ...gossip import GRAIN, MASS_FLOOR, Cumulative, PushSum
-from ..budget import RankBudget
+from ...runtime.comm.inbox import Inbox
+from ...runtime.run import Run
+from ...runtime.scheduling.budget import RankBudget
+from ...runtime.scheduling.clocks import RealClock
+from ...weights.copying import copy_model
+from ...weights.replica import Replica
+from ...weights.snapshot import Snapshot, combine_buffers, mean_layers
 from ..checkpoint.buffers import load_buffers, save_buffers
-from ..clocks import RealClock
-from ..comm.inbox import Inbox
-from ..copying import copy_model
+from ..config.plan import Plan
 from ..engines.assembly import Assembly
-from ..plan import Plan
-from ..replica import Replica
-from ..results.snapshot import Snapshot, combine_buffers, mean_layers
-from ..run import Run
 from .rank_state import Counts, assemble_rank, save_rank_state, update_peer_counts
 from .startup import check_rank_state
 

@@ -8,10 +8,8 @@ from typing import Any
 from ...errors import ArgumentError, DataError
 from ...methods import METHODS, Method
 from ...methods.serialization import serialize
-from ..plan import Plan
-from .handshake import (
-    WEIGHT_ORDER,
-)
+from ...runtime.network.handshake import WEIGHT_ORDER
+from ..config.plan import Plan
 
 
 def check_method(method: Method, world_size: int) -> None:

@@ -8,8 +8,8 @@ import pytest
 
 import minilayup as lu
 from minilayup import Hogwild, Program, Run
-from minilayup.methods.base import create_programs
-from minilayup.runtime.queues import Queue
+from minilayup.runtime.method import create_programs
+from minilayup.runtime.scheduling.queues import Queue
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 

@@ -13,8 +13,8 @@ from common import warns_if
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.links import Network
-from minilayup.runtime.threads import Program
+from minilayup.runtime.comm.links import Network
+from minilayup.runtime.scheduling.threads import Program
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 

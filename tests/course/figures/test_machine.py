@@ -15,7 +15,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup import theory
-from minilayup.runtime.threads import Program
+from minilayup.runtime.scheduling.threads import Program
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 

@@ -13,8 +13,8 @@ from minilayup.course import figures
 from minilayup.course.figures import browser
 from minilayup.course.figures.saved import WIDGET_TYPE
 from minilayup.course.lesson import LESSONS
-from minilayup.runtime.engines.progress import progress_bar
-from minilayup.runtime.results import plotting
+from minilayup.display import plotting
+from minilayup.display.progress import progress_bar
 
 PNG_SIGNATURE = b"\x89PNG"
 

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from minilayup.course.lessons.thread_monitor import Aborted, ThreadMonitor, describe_place
-from minilayup.runtime.threads import get_thread_frame
+from minilayup.runtime.scheduling.threads import get_thread_frame
 
 pytestmark = pytest.mark.usefixtures("no_leaked_threads")
 

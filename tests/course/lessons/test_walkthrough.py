@@ -13,7 +13,7 @@ from torch import nn
 from minilayup import core, course
 from minilayup.course import curves
 from minilayup.course.lesson import LESSONS
-from minilayup.runtime.results import plotting
+from minilayup.display import plotting
 from tests.course.lessons.lessons import read_cells
 
 MAIN_EXERCISES = ["02.4", "04.4", "07.5", "09.5", "10.4"]

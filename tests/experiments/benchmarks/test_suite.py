@@ -16,7 +16,7 @@ QUICK = {"step-mlp", "layup-mlp", "gradient-memory", "put", "trace", "virtual-ra
 def select_representatives():
     """Return one name from each group of benchmarks that differ only in model, lesson or slowdown factor.
 
-    The "hosts" benchmark is tested in tests/runtime/multinode, and the operation counts in tests/gpu.
+    The "hosts" benchmark is tested in tests/trainer/torchrun, and the operation counts in tests/gpu.
     """
     names = {}
     for name, benchmark in suite.BENCHMARKS.items():

@@ -11,7 +11,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.methods.baselines.lppsgd import partition_layers
-from minilayup.runtime.replica import Replica
+from minilayup.weights.replica import Replica
 
 SLOW = {0: 1.0, 1: 1.3, 2: 1.7}  # Distinct speeds make the order of events unambiguous.
 

@@ -9,7 +9,7 @@ from quadratic import BATCH, LR, make_task
 from ranks import check_agreement, outcome
 
 import minilayup as lu
-from minilayup.runtime.checkpoint.file import read
+from minilayup.trainer.checkpoint.file import read
 
 METHODS = [
     lu.LocalSGD(3, steps=4, post_local=20),

@@ -13,7 +13,7 @@ from minilayup.errors import ArgumentError
 from minilayup.methods.blockwise.base import BlockwiseMethod
 from minilayup.methods.blockwise.partition import partition_model, sequential_modules
 from minilayup.methods.blockwise.stage import Stage
-from minilayup.runtime.hooks import leaves
+from minilayup.weights.hooks import leaves
 
 OPTIONS = dict(samples=96, batch_size=16, evaluate_every=48, engine="virtual", progress=False)
 METHODS = [lu.Greedy, lu.BLL, lu.DNI, lu.DirectFeedbackAlignment, lu.Pipeline, lu.SyncPipeline]

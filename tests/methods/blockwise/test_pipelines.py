@@ -10,8 +10,8 @@ from torch.func import functional_call
 
 import minilayup as lu
 from minilayup.data import Stream
+from minilayup.host.process_state import seeded
 from minilayup.methods.blockwise.partition import partition_model
-from minilayup.runtime.engines.process_state import seeded
 
 BATCH_SIZE = 8
 LR = 0.01

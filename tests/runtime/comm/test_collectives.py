@@ -7,11 +7,11 @@ import torch
 
 import minilayup as lu
 from minilayup.gossip import PushSum
-from minilayup.runtime.budget import Budget
-from minilayup.runtime.clocks import VirtualClock
 from minilayup.runtime.comm.collectives import Collectives
-from minilayup.runtime.memory import Memory
-from minilayup.runtime.replica import Replica
+from minilayup.runtime.scheduling.budget import Budget
+from minilayup.runtime.scheduling.clocks import VirtualClock
+from minilayup.weights.memory import Memory
+from minilayup.weights.replica import Replica
 
 
 def run_workers(body, workers=2, link=None):

@@ -3,8 +3,8 @@
 import torch
 
 from minilayup.runtime.comm.inbox import Inbox
-from minilayup.runtime.memory import Memory
-from minilayup.runtime.replica import Replica
+from minilayup.weights.memory import Memory
+from minilayup.weights.replica import Replica
 
 
 def test_messages_change_the_receiver_only_when_it_takes_them():

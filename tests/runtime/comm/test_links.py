@@ -13,8 +13,8 @@ from gossip_simulation import GossipSimulation
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.clocks import VirtualClock
-from minilayup.runtime.links import Network, Port
+from minilayup.runtime.comm.links import Network, Port
+from minilayup.runtime.scheduling.clocks import VirtualClock
 
 LAYERS = 8
 SIZE = LAYERS * (16 * 16 + 16) * 4

@@ -6,7 +6,7 @@ from common import warns_if
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.links import Network
+from minilayup.runtime.comm.links import Network
 from tests.experiments.tiny_task import make_tiny_task
 
 OPTIONS = {"samples": 160, "batch_size": 1, "lr": 0.01, "engine": lu.Virtual(jitter=0), "progress": False}

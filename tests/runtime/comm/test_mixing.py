@@ -16,7 +16,7 @@ from ranks import TIMEOUT, map_in_threads
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import minilayup as lu
-from minilayup import one_page
+from minilayup.standalone import one_page
 
 # The experiment sets the learning rate to 0, and saturates some links on purpose.
 pytestmark = pytest.mark.filterwarnings("ignore:The schedule keeps", "ignore:Gossip skipped")
@@ -85,7 +85,7 @@ def test_shared_memory(engine, workers, method, rule):
 
 def test_large_layers_in_chunks(monkeypatch):
     monkeypatch.setattr("minilayup.gossip.CPU_CHUNK", 60)
-    monkeypatch.setattr("minilayup.runtime.transport.CPU_CHUNK", 60)
+    monkeypatch.setattr("minilayup.runtime.comm.transport.CPU_CHUNK", 60)
     assert_mixes(mix_in_runtime(lu.ADPSGD(2), "kernels"), 2)
 
 
@@ -123,7 +123,7 @@ def test_one_page_script(monkeypatch):
 
 
 def test_exchange_rule_of_the_manual():
-    page = (Path(__file__).parents[2] / "docs/writing-a-method.md").read_text("utf-8")
+    page = (Path(__file__).parents[3] / "docs/writing-a-method.md").read_text("utf-8")
     namespace = {"__name__": "manual"}
     exec(re.search(r"from minilayup.gossip .*?(?=result =)", page, re.DOTALL)[0], namespace)
     remaining, _ = mix_in_runtime(lu.LayUp(2, namespace["TopK"](), probability=1.0), rounds=11, **LATENCY)

@@ -7,8 +7,8 @@ import recipes
 from gossip_simulation import GossipSimulation
 
 import minilayup as lu
-from minilayup.runtime.threads import Program
-from minilayup.runtime.transport import Link
+from minilayup.runtime.comm.transport import Link
+from minilayup.runtime.scheduling.threads import Program
 
 
 @pytest.mark.parametrize("link", [None, Link(latency=0.1)])
@@ -30,7 +30,7 @@ def test_merge_increments_version_and_counters(exchange, sides, link):
 def test_large_layers_are_averaged_in_chunks_with_the_same_result(monkeypatch):
     whole = recipes.train(method=lu.LayUp(3, probability=1.0))
     monkeypatch.setattr("minilayup.gossip.CPU_CHUNK", 7)
-    monkeypatch.setattr("minilayup.runtime.transport.CPU_CHUNK", 7)
+    monkeypatch.setattr("minilayup.runtime.comm.transport.CPU_CHUNK", 7)
     monkeypatch.setattr("minilayup.gossip.Average.receive", None)
     chunked = recipes.train(method=lu.LayUp(3, probability=1.0))
     recipes.assert_same(chunked.model, whole.model)

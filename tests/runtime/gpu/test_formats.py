@@ -9,11 +9,11 @@ from torch import nn
 import minilayup as lu
 from minilayup.errors import ArgumentError
 from minilayup.models import cnn, mlp
-from minilayup.runtime.budget import Batch
-from minilayup.runtime.engines.preflight import check_formats
 from minilayup.runtime.gpu.formats import apply_formats, backward_weights, model_to_channels_last
-from minilayup.runtime.replica import Replica
+from minilayup.runtime.scheduling.budget import Batch
 from minilayup.runtime.view import Observer, View
+from minilayup.trainer.checks.preflight import check_formats
+from minilayup.weights.replica import Replica
 
 CPU = torch.device("cpu")
 

@@ -10,9 +10,9 @@ import torch
 from stateful import describe
 from torch import nn
 
+from minilayup.host.packing import pack, unpack
 from minilayup.runtime.model_state.changes import LOG_LENGTH, Copier, ModelCopy, find_changes, transfer
 from minilayup.runtime.model_state.encoding import apply_record, encode
-from minilayup.runtime.packing import pack, unpack
 
 
 def draw(rng, depth=2):

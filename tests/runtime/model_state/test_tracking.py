@@ -15,8 +15,8 @@ from torch import nn
 
 import minilayup as lu
 from minilayup import core
-from minilayup.runtime.checkpoint.file import read, write
 from minilayup.runtime.model_state import tracking
+from minilayup.trainer.checkpoint.file import read, write
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 

@@ -5,8 +5,8 @@ import threading
 import pytest
 from ranks import LOOPBACK, TIMEOUT
 
-from minilayup.runtime.multinode.mesh import Mesh
-from minilayup.runtime.multinode.sockets import Listener
+from minilayup.runtime.network.mesh import Mesh
+from minilayup.runtime.network.sockets import Listener
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import pytest
 from ranks import outcome
 
-from minilayup.runtime.loops.peer_group import START_TIMEOUT
+from minilayup.loops.peer_group import START_TIMEOUT
 
 
 def test_late_rank_is_awaited(tmp_path):

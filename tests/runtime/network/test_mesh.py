@@ -9,8 +9,8 @@ import pytest
 from ranks import LOOPBACK, TIMEOUT, map_in_threads
 
 from minilayup.errors import WorkerLost
-from minilayup.runtime.multinode.mesh import Mesh
-from minilayup.runtime.multinode.sockets import Frame, FrameType, Listener
+from minilayup.runtime.network.mesh import Mesh
+from minilayup.runtime.network.sockets import Frame, FrameType, Listener
 
 
 def test_frames_arrive_intact_and_in_order_but_priority_frames_overtake(meshes):
@@ -62,7 +62,7 @@ def test_next_rank_replaces_a_lost_leader(meshes):
 
 
 def test_normal_close_waits_until_a_slow_peer_has_received_everything(meshes, monkeypatch):
-    monkeypatch.setattr("minilayup.runtime.multinode.mesh.GRACE_SECONDS", 0)
+    monkeypatch.setattr("minilayup.runtime.network.mesh.GRACE_SECONDS", 0)
     sender, receiver = meshes
     closer = threading.Thread(target=sender.close)
     close_started = threading.Event()

@@ -13,15 +13,15 @@ from ranks import LOOPBACK, TIMEOUT, free_port, make_local_ranks, map_in_threads
 
 import minilayup as lu
 from minilayup.errors import ArgumentError, WorkerLost
-from minilayup.runtime.multinode import rendezvous
-from minilayup.runtime.multinode.rendezvous import (
+from minilayup.runtime.network import rendezvous
+from minilayup.runtime.network.rendezvous import (
     Deadline,
     connect_ranks,
     connect_through_store,
     find_local_address,
     open_store,
 )
-from minilayup.runtime.multinode.sockets import HEADER, FrameType
+from minilayup.runtime.network.sockets import HEADER, FrameType
 
 
 def connect(ranks, store, timeout=TIMEOUT):

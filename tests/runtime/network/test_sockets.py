@@ -7,7 +7,7 @@ import pytest
 import zmq
 from ranks import LOOPBACK, TIMEOUT
 
-from minilayup.runtime.multinode.sockets import (
+from minilayup.runtime.network.sockets import (
     HEADER,
     MAX_FRAME_BYTES,
     MIN_WINDOW_BYTES,

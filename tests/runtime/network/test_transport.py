@@ -9,13 +9,13 @@ from ranks import TIMEOUT, map_in_threads
 from torch import nn
 
 from minilayup.gossip import EXCHANGES
-from minilayup.runtime.clocks import RealClock
+from minilayup.runtime.comm.transport import Transport
 from minilayup.runtime.gpu.streams import SideStreams
-from minilayup.runtime.memory import Memory
-from minilayup.runtime.multinode.sockets import FrameType
-from minilayup.runtime.multinode.transport import MeshTransport
-from minilayup.runtime.replica import Replica
-from minilayup.runtime.transport import Transport
+from minilayup.runtime.network.sockets import FrameType
+from minilayup.runtime.network.transport import MeshTransport
+from minilayup.runtime.scheduling.clocks import RealClock
+from minilayup.weights.memory import Memory
+from minilayup.weights.replica import Replica
 
 WRITERS = 3
 

@@ -17,8 +17,8 @@ from common import (
 )
 
 import minilayup as lu
-from minilayup.runtime.clocks import VirtualClock
-from minilayup.runtime.threads import Deadlock, ProgramError
+from minilayup.runtime.scheduling.clocks import VirtualClock
+from minilayup.runtime.scheduling.threads import Deadlock, ProgramError
 
 
 @pytest.mark.parametrize("clock_type", CLOCKS)

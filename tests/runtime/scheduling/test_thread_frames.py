@@ -5,7 +5,7 @@ import threading
 
 from forked import Forked
 
-from minilayup.runtime.threads import get_thread_frame
+from minilayup.runtime.scheduling.threads import get_thread_frame
 
 
 def read_frames_amid_garbage():

@@ -19,8 +19,8 @@ from common import (
 from forked import Forked
 
 import minilayup as lu
-from minilayup.runtime.clocks import RealClock, VirtualClock
-from minilayup.runtime.threads import Program, ProgramError
+from minilayup.runtime.scheduling.clocks import RealClock, VirtualClock
+from minilayup.runtime.scheduling.threads import Program, ProgramError
 
 
 @pytest.mark.parametrize("clock_type", CLOCKS)

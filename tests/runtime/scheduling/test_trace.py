@@ -10,11 +10,11 @@ import pytest
 import torch
 
 import minilayup as lu
-from minilayup.runtime.results.trace import Event, Trace
 from minilayup.runtime.run import Run
-from minilayup.runtime.threads import Program
+from minilayup.runtime.scheduling.threads import Program
+from minilayup.runtime.scheduling.trace import Event, Trace
 from minilayup.runtime.view import View
-from tests.runtime.results.helpers import BATCHES, train
+from tests.trainer.results.helpers import BATCHES, train
 
 
 def make_event(kind: str = "write", program: int = 0, layer: int = 0, read: int = 0, version: int = 1, at: float = 0):

@@ -19,10 +19,10 @@ from typer.testing import CliRunner
 import minilayup as lu
 from minilayup.cli import app
 from minilayup.errors import DataError
-from minilayup.runtime.checkpoint import doubt, file
-from minilayup.runtime.checkpoint.doubt import write_with_doubt
-from minilayup.runtime.checkpoint.file import read, write
-from tests.runtime.checkpoint.test_frozen import find_frozen_file, start_script
+from minilayup.trainer.checkpoint import doubt, file
+from minilayup.trainer.checkpoint.doubt import write_with_doubt
+from minilayup.trainer.checkpoint.file import read, write
+from tests.trainer.checkpoint.test_frozen import find_frozen_file, start_script
 
 posix = pytest.mark.skipif(os.name != "posix", reason="needs POSIX permissions")
 

@@ -26,9 +26,10 @@ from typer.testing import CliRunner
 import minilayup as lu
 from minilayup.cli import app
 from minilayup.errors import DataError
-from minilayup.runtime.checkpoint.file import read, write
-from minilayup.runtime.engines import processes, segments, spawning
-from minilayup.runtime.engines.worker_pool import WorkerPool
+from minilayup.host import spawning
+from minilayup.trainer.checkpoint.file import read, write
+from minilayup.trainer.engines import processes, segments
+from minilayup.trainer.engines.worker_pool import WorkerPool
 
 INPUTS = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 LABELS = INPUTS[:, :3].argmax(1)

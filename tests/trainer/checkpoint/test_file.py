@@ -10,8 +10,8 @@ import torch
 from forked import Forked
 
 from minilayup.errors import ArgumentError, DataError
-from minilayup.runtime.checkpoint import file as checkpoint
-from minilayup.runtime.checkpoint.file import read, write
+from minilayup.trainer.checkpoint import file as checkpoint
+from minilayup.trainer.checkpoint.file import read, write
 
 
 def test_state_survives_a_round_trip(tmp_path):

@@ -15,10 +15,11 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 import minilayup as lu
 from minilayup.errors import DataError
-from minilayup.runtime import copying, plan
-from minilayup.runtime.checkpoint.file import read, write
-from minilayup.runtime.copying import address, hash_tensors, lazy_clone
-from tests.runtime.test_modes import Probe
+from minilayup.trainer.checkpoint.file import read, write
+from minilayup.trainer.config import plan
+from minilayup.weights import copying
+from minilayup.weights.copying import address, hash_tensors, lazy_clone
+from tests.weights.test_modes import Probe
 
 
 def create_model(seed, hook=None):

@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 
 import minilayup as lu
 from minilayup.cli import app
-from minilayup.runtime.checkpoint.file import read, write
-from minilayup.runtime.threads import Clock
-from tests.runtime.checkpoint.test_resume import METHODS, make_task
+from minilayup.runtime.scheduling.threads import Clock
+from minilayup.trainer.checkpoint.file import read, write
+from tests.trainer.test_resume import METHODS, make_task
 
 OPTIONS = {"batch_size": 8, "rule": lu.rules.SGD(0.05, momentum=0.9), "progress": False}
 

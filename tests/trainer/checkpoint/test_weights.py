@@ -12,8 +12,8 @@ from torch import nn
 import minilayup as lu
 from minilayup.errors import DataError
 from tests.compat import make_jobs
-from tests.runtime.checkpoint import test_resume
-from tests.runtime.checkpoint.test_file import ExecutesWhenUnpickled
+from tests.trainer import test_resume
+from tests.trainer.checkpoint.test_file import ExecutesWhenUnpickled
 
 
 class Model(nn.Module):

@@ -7,8 +7,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import minilayup as lu
-from minilayup.runtime.engines import eval_batch
-from minilayup.runtime.results.score import score
+from minilayup.trainer.checks import eval_batch
+from minilayup.trainer.results.score import score
 
 MEAN = lu.tasks.classification_loss
 

@@ -7,7 +7,7 @@ import minilayup as lu
 from minilayup.data import Rows
 from minilayup.errors import ArgumentError
 from minilayup.models import mlp
-from minilayup.runtime.engines.devices import check_devices, select_devices
+from minilayup.trainer.config.devices import check_devices, select_devices
 
 CPU = torch.device("cpu")
 

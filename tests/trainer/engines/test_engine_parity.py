@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.checkpoint import file as checkpoint
+from minilayup.trainer.checkpoint import file as checkpoint
 
 GENERATOR = torch.Generator().manual_seed(0)
 X = torch.randn(240, 6, generator=GENERATOR)

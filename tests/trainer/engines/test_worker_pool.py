@@ -13,10 +13,10 @@ from forked import Forked
 import minilayup as lu
 from minilayup.errors import WorkerLost
 from minilayup.gossip import GRAIN, PushSum
-from minilayup.runtime.engines.worker import Failed
-from minilayup.runtime.engines.worker_pool import WorkerPool
-from minilayup.runtime.memory import Memory
-from minilayup.runtime.replica import Replica
+from minilayup.trainer.engines.worker import Failed
+from minilayup.trainer.engines.worker_pool import WorkerPool
+from minilayup.weights.memory import Memory
+from minilayup.weights.replica import Replica
 
 DDP = pytest.param("ddp", marks=pytest.mark.slow)
 

@@ -3,7 +3,7 @@
 import pytest
 
 import minilayup as lu
-from minilayup.runtime.results.drift import DriftMeter
+from minilayup.trainer.results.drift import DriftMeter
 from tests.experiments.tiny_task import make_tiny_task
 
 OPTIONS = {"samples": 2048, "batch_size": 4, "lr": 0.01, "engine": lu.Virtual(jitter=0), "progress": False}

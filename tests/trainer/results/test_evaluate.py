@@ -12,9 +12,9 @@ from common import no_leaked_threads  # noqa: F401
 from recipes import BATCH, ENGINES, STEPS, X, assert_same, loss, make_task, mlp, train
 
 import minilayup as lu
-from minilayup.runtime import clocks
-from minilayup.runtime.results.score import score
-from minilayup.runtime.results.snapshot import CPU_CHUNK, Snapshot, average_into
+from minilayup.runtime.scheduling import clocks
+from minilayup.trainer.results.score import score
+from minilayup.weights.snapshot import CPU_CHUNK, Snapshot, average_into
 
 
 @pytest.mark.sampled

@@ -12,9 +12,9 @@ import torch
 from common import warns_if
 
 import minilayup as lu
+from minilayup.display.json_output import machine_info
 from minilayup.errors import ArgumentError
-from minilayup.runtime.results.serialization import machine_info
-from tests.runtime.results.helpers import train
+from tests.trainer.results.helpers import train
 
 matplotlib.use("Agg")
 

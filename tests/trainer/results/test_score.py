@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, SequentialSampler, TensorDataset
 
 import minilayup as lu
-from minilayup.runtime.results.score import score
+from minilayup.trainer.results.score import score
 
 PAIRS = TensorDataset(X[:90], Y[:90])
 QUERIES = [[0, 1, 2], [9, 8, 7, 6, 5, 4, 3], [20, 21]]

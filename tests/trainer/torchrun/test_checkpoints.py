@@ -17,11 +17,11 @@ from ranks import LOOPBACK, TIMEOUT, check_agreement, format_options, free_port,
 from torch.nn.utils import parameters_to_vector
 
 import minilayup as lu
-from minilayup.runtime.checkpoint.file import read, write
-from minilayup.runtime.checkpoint.single_rank import write_single_rank
-from minilayup.runtime.engines.divergence import Health
-from minilayup.runtime.engines.group import Group
-from minilayup.runtime.engines.saving import Saver
+from minilayup.trainer.checkpoint.file import read, write
+from minilayup.trainer.checkpoint.group import Group
+from minilayup.trainer.checkpoint.single_rank import write_single_rank
+from minilayup.trainer.checks.divergence import Health
+from minilayup.trainer.engines.saving import Saver
 
 slow = pytest.mark.slow
 

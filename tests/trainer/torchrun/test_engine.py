@@ -11,7 +11,7 @@ from ranks import TIMEOUT, check_agreement, free_port, outcome
 
 import minilayup as lu
 from minilayup.gossip import EXCHANGES
-from minilayup.runtime.budget import RankBudget
+from minilayup.runtime.scheduling.budget import RankBudget
 
 
 @pytest.mark.parametrize(("name", "value"), [("silence", 0), ("patience", -1), ("start", "soon")])

@@ -10,8 +10,8 @@ from ranks import TIMEOUT, check_agreement, outcome
 
 import minilayup as lu
 from minilayup.methods import DDP, SGP, DiLoCo, LocalSGD
-from minilayup.runtime.multinode.evaluation import RankEvaluator
-from minilayup.runtime.results.snapshot import Snapshot
+from minilayup.trainer.torchrun.evaluation import RankEvaluator
+from minilayup.weights.snapshot import Snapshot
 
 slow = pytest.mark.slow
 
@@ -21,7 +21,7 @@ def test_training_loss_is_the_mean_over_batches_and_not_over_ranks():
         return {"snapshot": vars(Snapshot(32, 4, 1.0, loss, [], [], [])), "batches": batches}
 
     leader = mock.MagicMock()
-    with mock.patch("minilayup.runtime.multinode.evaluation.asdict"):
+    with mock.patch("minilayup.trainer.torchrun.evaluation.asdict"):
         RankEvaluator._evaluate_on_leader(leader, [make_report(1.0, 3), make_report(5.0, 1), make_report(math.nan, 0)])
     assert leader.evaluate.call_args.args[0].loss == (1 + 1 + 1 + 5) / 4
 

@@ -21,7 +21,7 @@ from ranks import LOOPBACK, TIMEOUT, collect_reports, environment, free_port
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.multinode import rendezvous
+from minilayup.runtime.network import rendezvous
 
 DATA = torch.ones(8, 2), torch.zeros(8, dtype=torch.long)
 FORK = multiprocessing.get_context("fork")

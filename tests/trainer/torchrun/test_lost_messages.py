@@ -6,9 +6,9 @@ from unittest.mock import MagicMock
 import pytest
 
 import minilayup as lu
-from minilayup.runtime import validation
-from minilayup.runtime.multinode.evaluation import RankClock, Status
-from minilayup.runtime.multinode.rank_state import assemble_rank
+from minilayup.trainer import validation
+from minilayup.trainer.torchrun.evaluation import RankClock, Status
+from minilayup.trainer.torchrun.rank_state import assemble_rank
 
 
 @pytest.fixture

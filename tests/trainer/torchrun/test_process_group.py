@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from minilayup.runtime.multinode.process_group import find_interface
+from minilayup.trainer.torchrun.process_group import find_interface
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="The lookup uses a Linux ioctl.")

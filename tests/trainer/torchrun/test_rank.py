@@ -14,7 +14,7 @@ from ranks import TIMEOUT, check_agreement, outcome
 from torch.distributed.constants import default_pg_timeout
 
 import minilayup as lu
-from minilayup.runtime.multinode.rank import UNREACHABLE_SECONDS
+from minilayup.trainer.torchrun.rank import UNREACHABLE_SECONDS
 
 slow = pytest.mark.slow
 

@@ -10,8 +10,8 @@ import torch
 import minilayup as lu
 from minilayup.gossip import EXCHANGES
 from minilayup.methods import ADPSGD, GoSGD
-from minilayup.runtime.multinode.rank_state import Counts, save_rank_state, update_peer_counts
-from minilayup.runtime.multinode.rejoin import _load, rejoin_lost_ranks
+from minilayup.trainer.torchrun.rank_state import Counts, save_rank_state, update_peer_counts
+from minilayup.trainer.torchrun.rejoin import _load, rejoin_lost_ranks
 
 METHODS = [*(lu.LayUp(4, exchange=name) for name in EXCHANGES), GoSGD(4), ADPSGD(4)]
 OPTIMIZERS = [{"rule": lu.rules.AdamW()}, {"optimizer": partial(torch.optim.Adam, lr=0.01)}]
@@ -33,7 +33,9 @@ def get_weights(runs, rank):
 @pytest.fixture
 def lose_and_rejoin(monkeypatch):
     """Return a function that gives the runs of the survivors before a checkpoint, and of all ranks after it."""
-    monkeypatch.setattr(importlib.import_module("minilayup.train"), "run_plan", lambda plan, *args, **kwargs: plan)
+    monkeypatch.setattr(
+        importlib.import_module("minilayup.trainer.train"), "run_plan", lambda plan, *args, **kwargs: plan
+    )
 
     def run(method, **options):
         torch.manual_seed(0)

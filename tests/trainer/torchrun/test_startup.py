@@ -5,7 +5,7 @@ import rank_recipes
 from ranks import outcome
 
 import minilayup as lu
-from minilayup.runtime.multinode.startup import list_multinode_methods
+from minilayup.trainer.torchrun.startup import list_multinode_methods
 
 
 def test_ranks_with_different_arguments_are_rejected():

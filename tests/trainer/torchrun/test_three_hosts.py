@@ -11,7 +11,7 @@ from ranks import format_options
 
 from minilayup.experiments.benchmarks import multinode
 from minilayup.experiments.benchmarks.network import Network, NoNetwork, _configure
-from minilayup.runtime.multinode.rendezvous import Ranks
+from minilayup.runtime.network.rendezvous import Ranks
 
 pytestmark = pytest.mark.hosts
 

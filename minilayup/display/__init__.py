@@ -1,0 +1,1 @@
+"""Output for people and programs: tables, plots, progress bars and JSON."""

@@ -1,0 +1,1 @@
+"""Communication between ranks over sockets: rendezvous, messaging, failure detection and gossip."""

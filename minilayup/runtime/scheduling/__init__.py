@@ -1,0 +1,1 @@
+"""Threads and time: clocks, queues, the budget that ends a run, stragglers and the event trace."""

@@ -1,0 +1,1 @@
+"""LayUp, PD-ASGD and block-local learning as plain PyTorch scripts, which import nothing from minilayup."""

@@ -1,0 +1,1 @@
+"""Checks of a user's model, loss, data and method, before and during a run."""

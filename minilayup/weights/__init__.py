@@ -1,0 +1,1 @@
+"""A model's weights and gradients: their storage, replicas, hooks and copies."""
