@@ -44,8 +44,9 @@ def close_surpassed(book: Gradebook, resolutions: Resolutions) -> Iterator[str]:
     final: Counter[tuple[Student | None, str]] = Counter()
     authors = [(author, record) for record in book if (author := resolutions.find_author(record))]
     for author, record in authors:
-        for lesson, notebook in record.best.items():
-            final[author, lesson] = max(final[author, lesson], notebook.points)
+        for notebook in record.books:
+            if notebook.digest and not notebook.is_open:  # An open regrade puts the earlier points in doubt.
+                final[author, notebook.lesson] = max(final[author, notebook.lesson], notebook.points)
     for author, record in authors:
         editions = {notebook.lesson: notebook.edition for notebook in record.books if notebook.is_open}
         lessons = {lesson for lesson in editions if final[author, lesson] >= count_max_points(editions, only=lesson)}

@@ -57,7 +57,7 @@ class Gradebook:
         """
         previous = self._records.get(record.key)
         if previous is not None:
-            record = record.carry_over(previous, may_lower)
+            record = record.carry_over(previous.drop_regraded(record) if may_lower else previous)
         self.write([record])
         return record
 

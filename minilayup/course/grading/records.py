@@ -29,7 +29,7 @@ class GradedNotebook:
         file: The notebook's file name.
         verdicts: The verdict for each exercise ID.
         notes: Problems found while reading or running the notebook.
-        digest: The `StudentRecord.digest` that it was graded under.
+        digest: The `StudentRecord.digest` that it was graded under, or "" if grading or a regrade is incomplete.
         origin: The name of the submitted file that it is or was unpacked from.
     """
 
@@ -131,17 +131,23 @@ class StudentRecord:
             for template in (MISMATCH_NOTE, LEGACY_MISMATCH_NOTE)
         )
 
-    def carry_over(self, previous: StudentRecord, may_lower: bool = False) -> StudentRecord:
-        """Return a copy of this record that includes the previous results for lessons that it lacks or leaves open.
+    def drop_regraded(self, regraded: StudentRecord) -> StudentRecord:
+        """Return a copy without the results that a regrade replaces.
 
-        Unless ``may_lower`` is set, it also includes the previous results that have more points.
+        If it leaves a lesson open, the results for that lesson stay, but lose the digest that makes them current.
         """
+        undecided = regraded.open_lessons
+        kept = [book for book in self.books if book.lesson not in regraded.best.keys() - undecided]
+        return replace(self, books=[replace(book, digest="") if book.lesson in undecided else book for book in kept])
+
+    def carry_over(self, previous: StudentRecord) -> StudentRecord:
+        """Return a copy with the previous results that have more points, or whose lesson it lacks or leaves open."""
         best = self.confirm().best
         retained = []
         for notebook in previous.books:
             if notebook.lesson not in best or (notebook.lesson in self.open_lessons and not notebook.is_open):
                 retained.append(notebook)
-            elif notebook.points > best[notebook.lesson].points and not may_lower:
+            elif notebook.points > best[notebook.lesson].points:
                 retained.append(notebook if notebook.lesson in self.open_lessons else notebook.confirm())
         record = replace(self, books=retained + self.books)
         return replace(record, status="failed") if record.open_lessons else record

@@ -215,16 +215,16 @@ class _History:
         """Save a result. With ``again``, it replaces the earlier versions of the submission for the same lessons."""
         previous = self.book.find(*record.key)
         is_reassigned = previous is not None and previous.identity != record.identity
-        saved = self.book.add(record, may_lower=(again or is_reassigned) and not record.is_pending)
+        is_complete = bool(record.digest)
+        saved = self.book.add(record, may_lower=(again or is_reassigned) and is_complete)
 
         for other in self.list_earlier(record):
-            if other.identity != record.identity or record.is_pending:
+            if other.identity != record.identity or not is_complete:
                 continue
             updated = other if other.fingerprint else replace(other, notes=[])  # Format 1 kept only the latest notes.
             # Files under the same name in another folder, such as one for email, are a separate submission.
             if again and (other.platform or other.source in ("", record.source)):
-                kept = [notebook for notebook in other.books if notebook.lesson not in record.best]
-                updated = replace(updated, books=kept)
+                updated = updated.drop_regraded(record)
             if updated != other:
                 self.book.write([updated])
         return saved

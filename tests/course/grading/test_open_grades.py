@@ -185,6 +185,34 @@ def test_failing_draft_next_to_a_perfect_notebook_is_final(course, attempts):
     assert course.canvas("05")["101"] == "2"
 
 
+@pytest.mark.parametrize("is_resubmitted", [False, True])
+def test_open_grade_of_a_regrade_is_not_closed_by_the_points_that_it_would_replace(course, attempts, is_resubmitted):
+    course.grade("in", "--seconds", 600)
+    if is_resubmitted:
+        course.put("in/berganna_101_9001_a.ipynb", solve(2, comment="still slow"))
+    for options in (["--again"], []):
+        assert "(2): berganna_101 in lesson 04" in course.grade("in", *options, exit_code=1)
+        assert course.read("canvas/04.csv") == []
+    course.grade("in", "--confirm", "all")
+    assert course.canvas() == {"101": "2", "102": "2"}
+
+
+def test_regrade_that_is_closed_at_once_replaces_the_points_of_its_other_lessons(course, attempts):
+    course.put("mail/Anna Berg/a.ipynb", solve(2, "05"))
+    course.put("mail/Anna Berg/b.ipynb", solve(2, "05", comment="slow"))
+    course.put("mail/Anna Berg/c.ipynb", solve(2, "07"))
+    course.grade("mail")
+    course.put("mail/Anna Berg/c.ipynb", solve(1, "07"))
+    course.grade("mail", "--again")
+    assert (course.canvas("05")["101"], course.canvas("07")["101"]) == ("2", "1")
+
+
+def test_open_resubmission_is_closed_by_all_points_of_an_earlier_one(course, attempts):
+    course.grade("in", "--seconds", 600)
+    course.put("in/berganna_101_9001_a.ipynb", solve(2, comment="still slow"))
+    assert "No longer open" in course.grade("in")
+
+
 @pytest.mark.parametrize("options", [("--lesson", "05"), ("--seconds", 5), ("--lesson", "05", "--confirm", "all")])
 def test_open_grade_keeps_its_points_through_a_run_for_another_lesson_or_a_worse_one(course, attempts, options):
     assert "(2): berganna_101 in lesson 04" in course.grade("in", *options, exit_code=1)
