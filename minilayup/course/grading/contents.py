@@ -6,13 +6,13 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from .files import check_size, list_files, unpack
 from .labels import CANVAS, parse_label
-from .notebook import MAX_NOTEBOOK_BYTES, Notebook, Unreadable, read_notebook
+from .notebook import MAX_NOTEBOOK_BYTES, Notebook, TooLarge, Unreadable, read_notebook
 from .records import NO_SUBMISSION_NOTE
 from .sandbox import copy_files
 from .submissions import Submission
@@ -21,42 +21,79 @@ MAX_ARCHIVE_DEPTH = 2  # A zip archive can contain itself.
 CANVAS_REUPLOAD = re.compile(r"-\d+(?=\.\w+$)")  # Canvas renames a second upload of helper.py to helper-1.py.
 
 
+class Contents:
+    """The notebooks of a submission. See `open_submission`.
+
+    Attributes:
+        notebooks: The notebooks that can be graded, including those in archives.
+        notes: Notes on the files that were left out.
+        is_oversized: Whether one of these files exceeds a limit.
+    """
+
+    def __init__(self, submission: Submission, scratch: Path) -> None:
+        self.notebooks: list[Notebook] = []
+        self.notes: list[str] = []
+        self.is_oversized = False
+        self._scratch = scratch
+        self._origins: dict[Path, str] = {}  # For each file, the name of the submitted file that it is or came from.
+        self._num_bytes = 0
+
+        skipped: list[str] = []
+        try:
+            for name, file in submission.list_files(skipped):
+                self._add(file, origin=name)
+        except Unreadable as error:
+            self._origins.clear()
+            self._report("the submission cannot be graded", error)
+        self.notes += [f"{name} was skipped, because it is a link or a special file" for name in skipped[:5]]
+        self._read_notebooks()
+
+        if not self.notebooks and not self.notes:
+            names = ", ".join(file.name for file in list(self._origins)[:5])
+            note = f"the submission ({names}) contains no notebook. Submit the .ipynb file"
+            self.notes.append(note if names else NO_SUBMISSION_NOTE)
+
+    def _add(self, file: Path, origin: str, depth: int = 0) -> None:
+        """Record a file, or the contents of an archive."""
+        if file.suffix.lower() != ".zip":
+            self._origins[file] = origin
+            self._num_bytes += file.stat().st_size
+            check_size(self._num_bytes, len(self._origins))
+            return
+
+        try:
+            if depth == MAX_ARCHIVE_DEPTH:
+                raise Unreadable(f"archives are nested more than {MAX_ARCHIVE_DEPTH} levels deep")
+            folder = unpack(file, self._scratch, used_bytes=self._num_bytes, used_files=len(self._origins))
+        except Unreadable as error:
+            self._report(f"{file.name} cannot be unpacked", error)
+            return
+        for member in list_files(folder):
+            self._add(member, origin, depth + 1)
+
+    def _read_notebooks(self) -> None:
+        candidates = list(filter(_is_notebook_like, self._origins))
+        # Jupyter's backup copies count only if no other notebook was submitted.
+        for file in [file for file in candidates if ".ipynb_checkpoints" not in file.parts] or candidates:
+            try:
+                self.notebooks.append(replace(read_notebook(file), origin=self._origins[file]))
+            except Unreadable as error:
+                self._report(f"{file.name} cannot be graded", error)
+
+    def _report(self, problem: str, error: Unreadable) -> None:
+        self.notes.append(f"{problem}: {error}")
+        self.is_oversized |= isinstance(error, TooLarge)
+
+
 @contextmanager
-def open_submission(submission: Submission) -> Iterator[tuple[list[Notebook], list[str]]]:
-    """Yield a submission's notebooks and notes on unusable files. Archives are unpacked into a temporary folder.
+def open_submission(submission: Submission) -> Iterator[Contents]:
+    """Yield a submission's contents. Archives are unpacked into a temporary folder.
 
     Raises:
         OSError: If this machine cannot read or unpack the files. A problem with their content becomes a note instead.
     """
-    with ExitStack() as stack:
-        collector = _FileCollector(stack)
-        origins = collector.origins
-        notes = collector.notes
-        skipped: list[str] = []
-        try:
-            for name, file in submission.list_files(skipped):
-                collector.add(file, origin=name)
-        except Unreadable as error:
-            origins.clear()
-            notes.append(f"the submission cannot be graded: {error}")
-        notes += [f"{name} was skipped, because it is a link or a special file" for name in skipped[:5]]
-
-        # Jupyter's backup copies count only if no other notebook was submitted.
-        candidates = list(filter(_is_notebook_like, origins))
-        candidates = [file for file in candidates if ".ipynb_checkpoints" not in file.parts] or candidates
-        notebooks = []
-        for file in candidates:
-            try:
-                notebooks.append(replace(read_notebook(file), origin=origins[file]))
-            except Unreadable as error:
-                notes.append(f"{file.name} cannot be graded: {error}")
-
-        if not origins and not notes:
-            notes.append(NO_SUBMISSION_NOTE)
-        elif not notebooks and not notes:
-            names = ", ".join(file.name for file in list(origins)[:5])
-            notes.append(f"the submission ({names}) contains no notebook. Submit the .ipynb file")
-        yield notebooks, notes
+    with tempfile.TemporaryDirectory(prefix="received-") as scratch:
+        yield Contents(submission, Path(scratch))
 
 
 @contextmanager
@@ -87,41 +124,6 @@ def _restore_name(file: Path, submitted: set[str]) -> None:
     name = CANVAS_REUPLOAD.sub("", file.name)
     if name != file.name and name not in submitted:
         shutil.copyfile(file, file.with_name(name))
-
-
-@dataclass
-class _FileCollector:
-    """A list of a submission's files, in which archives are replaced by their contents.
-
-    Attributes:
-        stack: Holds the temporary folders that archives are unpacked into.
-        origins: For each file, the name of the submitted file that it is or came from.
-        notes: Notes on the files that were left out.
-        num_bytes: The total size of the files.
-    """
-
-    stack: ExitStack
-    origins: dict[Path, str] = field(default_factory=dict)
-    notes: list[str] = field(default_factory=list)
-    num_bytes: int = 0
-
-    def add(self, file: Path, origin: str, depth: int = 0) -> None:
-        if file.suffix.lower() != ".zip":
-            self.origins[file] = origin
-            self.num_bytes += file.stat().st_size
-            check_size(self.num_bytes, len(self.origins))
-            return
-
-        try:
-            if depth == MAX_ARCHIVE_DEPTH:
-                raise Unreadable(f"archives are nested more than {MAX_ARCHIVE_DEPTH} levels deep")
-            scratch = Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="received-")))
-            folder = unpack(file, scratch, used_bytes=self.num_bytes, used_files=len(self.origins))
-        except Unreadable as error:
-            self.notes.append(f"{file.name} cannot be unpacked: {error}")
-            return
-        for member in list_files(folder):
-            self.add(member, origin, depth + 1)
 
 
 def _is_notebook_like(file: Path) -> bool:

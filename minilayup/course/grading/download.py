@@ -126,8 +126,8 @@ def match_download(
 def _preview(submission: Submission) -> list[Notebook]:
     """Return a submission's notebooks without their cells, which would take too much memory for a whole class."""
     # Grading opens the submission again, and then reports the error and schedules a retry.
-    with suppress(Exception), open_submission(submission) as (notebooks, _):
-        return [replace(notebook, code=[], outputs="") for notebook in notebooks]
+    with suppress(Exception), open_submission(submission) as contents:
+        return [replace(notebook, code=[], outputs="") for notebook in contents.notebooks]
     return []
 
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from shutil import copyfileobj
 
-from .notebook import Unreadable
+from .notebook import TooLarge, Unreadable
 
 # These limits apply to each zip archive and to each student's submission.
 MAX_BYTES = 5 * 10**9
@@ -70,11 +70,11 @@ def hash_files(prefix: str, files: Iterable[tuple[str, Path]]) -> str:
 
 
 def check_size(num_bytes: int, num_files: int) -> None:
-    """Raise `Unreadable` if a submission or an archive exceeds the size limits."""
+    """Raise `TooLarge` if a submission or an archive exceeds the size limits."""
     if num_bytes > MAX_BYTES:
-        raise Unreadable(f"the files exceed the limit of {MAX_BYTES // 10**9} GB")
+        raise TooLarge(f"the files exceed the limit of {MAX_BYTES // 10**9} GB")
     if num_files > MAX_FILES:
-        raise Unreadable(f"there are more than {MAX_FILES:,} files")
+        raise TooLarge(f"there are more than {MAX_FILES:,} files")
 
 
 def unpack(archive: Path, scratch: Path, used_bytes: int = 0, used_files: int = 0) -> Path:

@@ -26,6 +26,10 @@ class Unreadable(Exception):
     """An error for a submitted file that cannot be read. The message becomes part of a note to the student."""
 
 
+class TooLarge(Unreadable):
+    """An error for files that exceed one of the grader's limits, which leaves the submission to the instructor."""
+
+
 @dataclass(frozen=True)
 class Notebook:
     """A submitted notebook that can be graded.
@@ -66,7 +70,7 @@ def read_notebook(file: Path) -> Notebook:
         Unreadable: If the file is too large, corrupt, not a notebook or not part of the course.
     """
     if file.stat().st_size > MAX_NOTEBOOK_BYTES:
-        raise Unreadable(f"the file exceeds {MAX_NOTEBOOK_BYTES // 10**6} MB. Clear its outputs and save it again")
+        raise TooLarge(f"the file exceeds {MAX_NOTEBOOK_BYTES // 10**6} MB. Clear its outputs and save it again")
 
     try:
         document = json.loads(file.read_bytes())  # nbformat would reject harmless omissions.

@@ -73,8 +73,8 @@ class StudentRecord:
         digest: The hash of the files and of the settings that they were graded with, or "" if grading is incomplete.
         books: The results for all notebooks.
         notes: Problems that belong to no graded notebook, such as unreadable files.
-        status: "graded", "failed" if the grader could not finish or a grade is open, "unmatched" if the author is
-            unknown, or "ignored".
+        status: "graded", "failed" if the grader could not finish, a file is too large or a grade is open,
+            "unmatched" if the author is unknown, or "ignored".
         identity: The `Student.id` of the author, or "".
         candidates: For an unmatched submission, the IDs of the students who may be its author.
         fingerprint: The hash of the files alone. It is "" in format 1, where a record covers all files with its label.

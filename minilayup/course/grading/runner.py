@@ -248,8 +248,9 @@ class _Grader:
         """Grade a submission. If that fails, the record keeps the finished notebooks and is retried on the next run."""
         books: list[GradedNotebook] = []
         try:
-            with open_submission(job.submission) as (notebooks, notes):
-                for notebook in notebooks:
+            with open_submission(job.submission) as contents:
+                notes = contents.notes
+                for notebook in contents.notebooks:
                     if not self.settings.lessons or notebook.lesson in self.settings.lessons:
                         books.append(self._grade_notebook(job, notebook))
                     elif notebook.lesson not in job.graded_lessons:
@@ -260,7 +261,10 @@ class _Grader:
             note = f"grading failed and will be retried on the next run ({type(error).__name__}: {error})"
             return replace(job.record, status="failed", books=books, notes=[note])
 
-        has_mismatch = any(notebook.parameters not in self._list_parameters(job, notebook) for notebook in notebooks)
+        if contents.is_oversized:  # The file that was left out may be worth points.
+            return replace(job.record, status="failed", books=books, notes=notes)
+
+        has_mismatch = any(each.parameters not in self._list_parameters(job, each) for each in contents.notebooks)
         digest = job.compute_digest(self.settings, has_mismatch)
         books = [replace(notebook, digest=digest) for notebook in books]
         record = replace(job.record, digest=digest, books=books, notes=notes)

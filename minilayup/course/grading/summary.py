@@ -112,7 +112,8 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
     yield from _list("Still not graded from earlier runs", earlier, "Grade those downloads again.")
 
     failed = [record.student for record in pending if record.key in current and record.status == "failed"]
-    yield from _list("Not graded because the grader failed", failed, "Fix the cause above and rerun the command.")
+    fix = "Fix the cause above and rerun the command."
+    yield from _list("Not graded because a file is too large or the grader failed", failed, fix)
     fix = (
         "The remarks above and in grades.xlsx name the causes. Remove them and rerun the command, "
         "or accept the points as they stand with --confirm STUDENT or --confirm all."

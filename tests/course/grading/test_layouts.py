@@ -204,9 +204,32 @@ def test_oversized_submission_is_rejected_without_being_read(course):
     course.put("in/Anna Berg/a.ipynb", 1)
     with open(course.folder / "in/Anna Berg/data.bin", "wb") as file:
         file.truncate(10**12)  # Sparse. Hashing it would exceed the test's time limit.
-    course.grade("in")
-    assert course.points() == [("Anna Berg", "0"), ("John Smith", "1")]
+    course.grade("in", exit_code=1)
+    assert course.points() == [("Anna Berg", ""), ("John Smith", "1")]
     assert "limit of 5 GB" in course.read("points.csv")[0]["remarks"]
+
+
+@pytest.mark.parametrize("remedy", ["resubmit", "ignore"])
+@pytest.mark.parametrize(
+    ("limit", "suffix"),
+    [("notebook.MAX_NOTEBOOK_BYTES", "ipynb"), ("files.MAX_BYTES", "ipynb"), ("files.MAX_BYTES", "zip")],
+)
+def test_oversized_submission_waits_for_the_instructor(course, monkeypatch, limit, suffix, remedy):
+    monkeypatch.setattr(f"minilayup.course.grading.{limit}", 5_000)
+    name, content = f"in/berganna_101_9001_a.{suffix}", solve(2, comment="x" * 5_000)
+    file = course.put_zip(name, {"a.ipynb": content}) if suffix == "zip" else course.put(name, content)
+    course.put("in/smithjohn_102_9002_a.ipynb", 1)
+    for _ in range(2):
+        assert "too large or the grader failed (1): berganna_101" in course.grade("in", exit_code=1)
+        assert [row["ID"] for row in course.read("canvas/04.csv")] == ["", "102"]
+
+    if remedy == "resubmit":
+        file.unlink()
+        course.put("in/berganna_101_9003_a.ipynb", 2)
+    else:
+        course.write_matches([{"submission": "berganna_101", "student": "ignore"}])
+    assert "graded because" not in course.grade("in")
+    assert course.canvas().get("101") == ("2" if remedy == "resubmit" else None)
 
 
 @pytest.mark.parametrize(

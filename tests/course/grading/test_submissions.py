@@ -109,9 +109,9 @@ def test_submissions_are_found_regardless_of_file_names(tmp_path):
     counts = {}
     notes_by_student = {}
     for submission in find_submissions(tmp_path):
-        with open_submission(submission) as (notebooks, notes):
-            counts[submission.student] = len(notebooks)
-            notes_by_student[submission.student] = notes
+        with open_submission(submission) as contents:
+            counts[submission.student] = len(contents.notebooks)
+            notes_by_student[submission.student] = contents.notes
     assert counts == {"ann": 1, "ben": 1, "cem": 1, "dan": 1, "eva": 1, "fay": 1, "gus": 0, "hal": 0, "ida": 2}
     assert notes_by_student["gus"] == ["nothing was handed in"]
     assert "04_hogwild.pdf" in notes_by_student["hal"][0]
@@ -165,9 +165,9 @@ def test_empty_folder_is_rejected(tmp_path):
 
 def test_corrupt_archive_adds_note(tmp_path):
     write_file(tmp_path / "ann" / "x.zip", "PK, but no archive")
-    with open_submission(find_submissions(tmp_path)[0]) as (notebooks, notes):
-        assert notebooks == []
-        assert "x.zip cannot be unpacked" in notes[0]
+    with open_submission(find_submissions(tmp_path)[0]) as contents:
+        assert contents.notebooks == []
+        assert "x.zip cannot be unpacked" in contents.notes[0]
 
 
 def test_archive_nesting_is_limited(tmp_path):
@@ -179,6 +179,6 @@ def test_archive_nesting_is_limited(tmp_path):
         content = packed.getvalue()
     (tmp_path / "ann").mkdir()
     (tmp_path / "ann" / "four.zip").write_bytes(content)
-    with open_submission(find_submissions(tmp_path)[0]) as (notebooks, notes):
-        assert notebooks == []
-        assert "nested more than 2 levels" in notes[0]
+    with open_submission(find_submissions(tmp_path)[0]) as contents:
+        assert contents.notebooks == []
+        assert "nested more than 2 levels" in contents.notes[0]
