@@ -7,7 +7,6 @@ data/README.md says which command writes each result file. A table sits between 
 
 import json
 import re
-from collections import Counter
 from operator import itemgetter
 from pathlib import Path
 from statistics import fmean, geometric_mean, median
@@ -24,8 +23,6 @@ from minilayup.experiments.significance import estimate_mean
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "docs" / f"{name}.md" for name in ("comparisons", "recipes", "benchmarks")]
-DEFAULT_RULE = "average, p 0.5"
-TOLERANCE = 0.15
 RECIPES = {  # The titles of the recipes of bench/cifar10.py.
     "sgd": "SGD",
     "pd-asgd": "PD-ASGD 1F:2B",
@@ -115,62 +112,6 @@ def render_cifar10_rule() -> str:
     return render_markdown(["Workers", "Batch per worker", "Global batch", *titles, "`max_layer_grad_norm`"], rows)
 
 
-def render_cifar10_settings() -> str:
-    """Tabulate each method's best setting on CIFAR-10."""
-    trials = Counter(run["name"] for run in load("cifar10")["tuning"].values())
-    rows = []
-    for name, run in get_best_settings().items():
-        settings = [f"{value:g}" for value in (run["lr"], run["momentum"], run["lr"] / (1 - run["momentum"]))]
-        rows.append([RECIPES[name], *settings, f"{run['accuracy']:.1%}", str(trials[name])])
-    columns = ["Learning rate", "Momentum", "Effective rate", "Validation accuracy", "Settings tried"]
-    return render_markdown(["", *columns], rows)
-
-
-def render_cifar10_controls() -> str:
-    """Tabulate the short runs on shared weights, each below the best setting that it changes."""
-    best, controls = get_best_settings(), load("cifar10")["controls"].values()
-    runs = {}
-    for name in ("sgd", "pd-asgd", "hogwild"):
-        runs[f"**{RECIPES[name]}**"] = best[name]
-        runs |= {run["name"].replace(name, RECIPES[name]): run for run in controls if run["name"].startswith(name)}
-    runs |= {run["name"].capitalize(): run for run in controls if "method" not in run}
-
-    rows = []
-    for title, run in runs.items():
-        staleness = f"{run['mean_staleness']:.1f}" if run["accuracy"] else "–"
-        rows.append([title, staleness, f"{run['accuracy']:.1%}" if run["accuracy"] else "diverged"])
-    return render_markdown(["", "Mean staleness", "Validation accuracy"], rows)
-
-
-def render_exchanges() -> str:
-    """Tabulate each rule's time to the target, in bold where it is significantly below the default's."""
-    rules = load("exchanges")["rules"]
-
-    def format_cell(name: str, condition: str) -> str:
-        times, default = (rules[each][condition]["seconds_to_target"] for each in (name, DEFAULT_RULE))
-        if misses := times.count(None):
-            return f"{misses} missed"
-        text = f"{geometric_mean(times):,.0f}{'†' * ('(edge)' in rules[name][condition]['configuration'])}"
-        is_faster = None not in default and Ratio.of(Sample(tuple(default)), Sample(tuple(times))).is_above(1)
-        return f"**{text}**" if is_faster else text
-
-    conditions = list(rules[DEFAULT_RULE])
-    rows = [[name, *(format_cell(name, condition) for condition in conditions)] for name in rules]
-    return render_markdown(["rule", *conditions], rows)
-
-
-def render_calibration() -> str:
-    """Tabulate the errors of the predicted throughput, with those beyond the target in bold."""
-    rows = []
-    for row in load("calibration")["rows"]:
-        error = median(row["ratios"]) - 1
-        straggler = "none" if row["slowdown"] == 1 else f"{row['slowdown']:g}×"
-        errors = [f"**{error:+.0%}**" if abs(error) > TOLERANCE else f"{error:+.0%}"]
-        errors.append(f"{min(row['ratios']) - 1:+.0%} to {max(row['ratios']) - 1:+.0%}")
-        rows.append([row["engine"], row["method"], straggler, *errors])
-    return render_markdown(["real run", "method", "straggler", "median error", "range"], rows)
-
-
 def format_gap(difference: float, decimals: int = 1) -> str:
     """Format a difference of accuracies in percentage points."""
     return f"{100 * difference:+.{decimals}f}".replace("-", "−")
@@ -182,25 +123,15 @@ def format_points(estimate: Any) -> str:
 
 
 def render_wall_clock() -> str:
-    """Tabulate the times and accuracies of LayUp and both synchronous baselines on one host."""
+    """Tabulate LayUp's gains in time and accuracy over synchronous training on one host."""
     workloads = load("wall_clock")["workloads"]
     rows = []
     for title, workload in workloads.items():
         for condition, result in workload["conditions"].items():
-            layup, ddp, _ = methods = result["methods"].values()
-            seconds = " / ".join(f"{geometric_mean(each['seconds']):.1f}" for each in methods)
-            accuracies = " / ".join(f"{fmean(each['accuracy']):.1%}" for each in (layup, ddp))
             speedups = [result[key] for key in ("speedup", "speedup_over_shared", "speedup_to_target")]
-            rows.append(
-                [f"{title}, {condition}", seconds, *speedups, accuracies, format_points(result["accuracy_gain"])]
-            )
-    columns = [
-        "seconds: LayUp / DDP / shared memory",
-        "throughput relative to DDP",
-        "relative to shared memory",
-        "speedup over DDP, to 85%",
-    ]
-    table = render_markdown(["", *columns, "final accuracy: LayUp / DDP", "LayUp's gain in points"], rows)
+            rows.append([f"{title}, {condition}", *speedups, format_points(result["accuracy_gain"])])
+    columns = ["Throughput relative to DDP", "Relative to shared memory", "Speedup over DDP, to 85%"]
+    table = render_markdown(["", *columns, "Accuracy against DDP, in points"], rows)
 
     speedups = []
     for repetition in workloads["CNN on Fashion-MNIST"].get("repetitions", []):
@@ -212,20 +143,21 @@ def render_wall_clock() -> str:
     return f"{table}\n\nIn {len(speedups)} repetitions of the first row, the throughput relative to DDP is {spread}."
 
 
-def render_link_runs(methods: dict[str, Any], baseline: str) -> str:
-    """Tabulate runs over a real slow link, with each method's difference in accuracy from the baseline."""
+def render_slow_link() -> str:
+    """Tabulate the runs with equal samples over a real slow link, with each method's difference from DDP."""
+    methods = load("wall_clock")["slow_link"]["methods"]
     rows = []
     for name, each in methods.items():
-        differences = [ours - rival for ours, rival in zip(each["accuracy"], methods[baseline]["accuracy"])]
-        gain = "–" if name == baseline else format_points(estimate_mean(differences))
-        seconds, samples = f"{geometric_mean(each['seconds']):.1f}", f"{round(fmean(each['samples']), -2):,.0f}"
-        rows.append([name, seconds, samples, f"{fmean(each['accuracy']):.1%}", gain, f"{fmean(each['exchanges']):.2f}"])
-    columns = ["Seconds", "Samples", "Final accuracy", f"Points against {baseline}", "Completed exchanges per step"]
+        differences = [ours - rival for ours, rival in zip(each["accuracy"], methods["DDP"]["accuracy"])]
+        gain = "–" if name == "DDP" else format_points(estimate_mean(differences))
+        seconds = f"{geometric_mean(each['seconds']):.1f}"
+        rows.append([name, seconds, f"{fmean(each['accuracy']):.1%}", gain, f"{fmean(each['exchanges']):.2f}"])
+    columns = ["Seconds", "Final accuracy", "Points against DDP", "Completed exchanges per step"]
     return render_markdown(["", *columns], rows)
 
 
-def render_non_iid(part: str) -> str:
-    """Tabulate the mean and the range of the accuracies in one part of the results on sorted shards."""
+def render_optimizers() -> str:
+    """Tabulate the mean and the range of the accuracies on sorted shards."""
 
     def format_cell(result: dict[str, Any] | None) -> str:
         if result is None:
@@ -233,45 +165,10 @@ def render_non_iid(part: str) -> str:
         percentages = [100 * accuracy for accuracy in result["accuracy"]]
         return f"{fmean(percentages):.1f}% ({min(percentages):.0f}–{max(percentages):.0f})"
 
-    results = load("non_iid")[part]
+    results = load("non_iid")["optimizers"]
     columns = list(next(iter(results.values())))
     rows = [[title, *(format_cell(row.get(name)) for name in columns)] for title, row in results.items()]
     return render_markdown(["", *columns], rows)
-
-
-def render_iid_control() -> str:
-    """Tabulate the MLP's accuracy on IID shards, with each exchange rule and with none."""
-    cells = load("lesson09")["cells"]["alike"]
-    rules = {"alone": "No gossip", "average": "Two-way", "push_sum": "One-way", "relaxed": "One-way, relaxed"}
-    rows = [
-        [title, *(f"{cells[factor]['now'][rule]['score']:.1%}" for rule in rules)]
-        for factor, title in {"x1": "Equal workers", "x10": "One 10× slower"}.items()
-    ]
-    return render_markdown(["", *rules.values()], rows)
-
-
-def render_layer_wise() -> str:
-    """Tabulate what layer-wise updates gain over whole-model updates in two-way LayUp."""
-    results = load("lesson09")["changed"]["when"]
-    rows = []
-    for title, result in {
-        "Non-IID, equal workers": results["skewed"]["x1"],
-        "Non-IID, one 10× slower": results["skewed"]["x10"],
-        "IID, equal workers": results["alike"]["x1"],
-    }.items():
-        gain, margin = result["gain"]
-        speedup = "{:.2f} ({:.2f}–{:.2f})".format(*result["ratio"])
-        rows.append([title, speedup, f"{format_gap(gain)} ± {100 * margin:.1f}"])
-    return render_markdown(["", "Speedup to the target", "Gain in final accuracy, in points"], rows)
-
-
-def render_clusters() -> str:
-    """Tabulate the errors of the predicted step times of GPU clusters."""
-    rows = []
-    for name, row in load("gpu_clusters").items():
-        errors = [f"{row['median_absolute']:.0%}", f"{row['lowest']:+.0%} to {row['highest']:+.0%}"]
-        rows.append([name, str(row["settings"]), str(row["optimistic"]), *errors])
-    return render_markdown(["cluster", "settings", "predicted too fast", "median absolute error", "range"], rows)
 
 
 def format_speedup(runs: list[guide_runs.Run], baseline: list[guide_runs.Run]) -> str:
@@ -303,25 +200,15 @@ def render_own_loop_adam() -> str:
 
 def fill(page: str) -> str:
     """Return the page with its tables replaced by the current ones."""
-    link = load("wall_clock")["slow_link"]
     tables = {
         "cifar10": render_cifar10(),
         "claims": f"{render_claims(load('claims'))}\n\n{LEGEND}",
-        "cifar10_settings": render_cifar10_settings(),
         "cifar10_rule": render_cifar10_rule(),
-        "cifar10_controls": render_cifar10_controls(),
-        "layer_wise": render_layer_wise(),
         "wall_clock": render_wall_clock(),
-        "link_equal_time": render_link_runs(link["equal_time"]["methods"], "Local SGD"),
-        "link_equal_samples": render_link_runs(link["methods"], "DDP"),
+        "link_equal_samples": render_slow_link(),
         "own_loop_time": render_own_loop_time(),
         "own_loop_adam": render_own_loop_adam(),
-        "clusters": render_clusters(),
-        "iid_control": render_iid_control(),
-        "exchanges": render_exchanges(),
-        "optimizers": render_non_iid("optimizers"),
-        "unequal_links": render_non_iid("links"),
-        "calibration": render_calibration(),
+        "optimizers": render_optimizers(),
     }
     pattern = r"<!-- (\w+) -->\n.*?<!-- end -->"
     return re.sub(pattern, lambda old: f"<!-- {old[1]} -->\n{tables[old[1]]}\n\n<!-- end -->", page, flags=re.DOTALL)

@@ -88,6 +88,8 @@ def hogwild_staleness(workers: int, layers: int, update: str = "block") -> float
 def straggler_speed(workers: int, factor: float) -> tuple[float, float]:
     """Return the fraction of throughput that remains when one worker is ``factor`` times slower.
 
+    This assumes constant speeds and free communication.
+
     Returns:
         The fraction for synchronous training and the fraction for asynchronous training.
     """

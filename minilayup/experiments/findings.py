@@ -1,6 +1,7 @@
 """The outcome of `minilayup race`: who won under each condition, and why. `Comparison.rank` is its only test.
 
-A race is a `Sweep` with two conditions: "equal" (no straggler) and "slowed" (one straggler).
+A race is a `Sweep` with two conditions: "equal" (no straggler) and "slowed" (one straggler). Single-worker SGD
+never has a straggler, but results.json lists it under both.
 """
 
 from __future__ import annotations

@@ -149,7 +149,7 @@ def test_readme_quotes_layup_and_lists_the_files_of_the_core():
 def test_readme_and_manual_show_the_stored_results():
     pages = [path.read_text(encoding="utf-8") for path in comparisons_page.PAGES]
     assert list(map(comparisons_page.fill, pages)) == pages
-    assert "".join(pages).count("<!-- end -->") == 17
+    assert "".join(pages).count("<!-- end -->") == 8
 
 
 def test_control_of_the_slow_link_loses_with_every_seed():

@@ -10,7 +10,7 @@ import from_ddp_adam as adam
 import from_ddp_time as timing
 import guide_runs
 import pytest
-from comparisons_page import ROOT, get_final_runs, group_final_runs, load
+from comparisons_page import ROOT, get_best_settings, get_final_runs, group_final_runs, load
 
 from minilayup.experiments.paper.ratios import Ratio, Sample
 
@@ -156,22 +156,20 @@ def test_benchmarks_quote_the_settings():
 def test_benchmarks_quote_the_accuracies_with_large_batches():
     rows = adam.compare_large_batches(GET_RUN)
     tuned = min(rows, key=partial(guide_runs.get_mean, GET_RUN))
-    low, best, high = (rows[tuned.scale(lr=factor)] for factor in (1 / 4, 1, 2))
+    best, high = (rows[tuned.scale(lr=factor)] for factor in (1, 2))
     (workers,) = {setting.ranks for setting in guide_runs.read() if setting.method == "virtual LayUp"}
     batch_size = guide_runs.load_workload(tuned.workload).global_batch // workers
 
     text = read_prose("docs/benchmarks.md")
     assert f"{workers} simulated workers train the small MLP for {tuned.steps} steps" in text
     assert f"steps with batches of {batch_size}." in text
-    assert "a quarter of DDP's tuned rate, the rule raises the accuracy from {1:.1%} to {2:.1%}".format(*low) in text
-    assert "lowers it from {1:.1%} to {2:.1%} at the tuned rate".format(*best) in text
+    assert "lowers the accuracy from {1:.1%} to {2:.1%} at the tuned rate".format(*best) in text
     assert "from {1:.1%} to {2:.1%} at twice that rate, where DDP has {0:.1%}".format(*high) in text
 
 
 def test_comparisons_quote_the_time_of_ddp_without_its_straggler():
     seconds = load("cifar10")["timing"]["ddp without the straggler"]["seconds"]
-    phrase = f"{get_lead_over_dropping():.1f} times as fast as DDP on the two fast workers, which needs {seconds:,.0f}"
-    assert phrase in read_prose("docs/comparisons.md")
+    assert f"DDP on the two fast workers, which needs {seconds:,.0f}" in read_prose("docs/comparisons.md")
 
 
 def test_data_support_the_rule_for_adamw():
@@ -185,14 +183,11 @@ def test_data_support_the_rule_for_adamw():
         assert rates[tuned, ranks]["exact with the rule"] < rates[tuned, ranks]["port with the rule"]  # "gossip adds"
         # The guide: "At DDP's tuned rate, it gained little or nothing"
         assert rates[tuned, ranks]["port with the rule"] > rates[tuned, ranks]["port"] - 0.02
-    two, four, eight = (f"{steps[ranks]['steps'] - 1:.0%}" for ranks in adam.RANKS)
     strong = [row for ddp, row in adam.compare_decays(GET_RUN).items() if ddp.weight_decay == 1]
     (gain,) = {f"{row['kept'] - row['divided']:.1f}" for row in strong}
 
     text = read_prose("docs/benchmarks.md")
     assert f"{tuned.steps} steps, at DDP's tuned rate of {tuned.lr:g}" in text
-    assert two == four
-    assert f"two or four ranks reach DDP's loss with {two} more steps, and eight with {eight} more" in text
     assert f"lowers the loss by about {gain}" in text
 
 
@@ -274,5 +269,188 @@ def test_comparisons_quote_the_results_that_have_no_table():
     text = read_prose("docs/comparisons.md")
     assert f"exploded with {WORDS[exploded]} of {WORDS[len(runs)]} seeds" in text
     assert f"{ratio.value:.1f} times as fast as one SGD thread ({ratio.low:.1f}–{ratio.high:.1f})" in text
-    assert f"in {pd_asgd['mean']:.0f} against {sgd['mean']:.0f} virtual seconds" in text
     assert f"missed the target in {times.count(None)} of {len(times)} runs" in text
+
+
+def read_outcomes():
+    """Return the outcome and the kind of timing in each row of "When LayUp beats DDP"."""
+    table = re.search(r"## When LayUp beats DDP .*?\|---\| (.*?) ## ", read_prose("docs/benchmarks.md"))[1]
+    return {row[0]: row[1:] for row in re.findall(r"\| (.+?) \| (.+?) \| (.+?) \|", table)}
+
+
+def format_range(values, spec=".1f"):
+    return f"{min(values):{spec}} to {max(values):{spec}}"
+
+
+def get_port_speedups(is_selected, rival):
+    """Return the port's median speedups over DDP (0) or one rank (2) in the selected settings, and the worst run."""
+    runs = timing.time_rivals(GET_RUN)
+    selected = [rivals for rivals in timing.list_rivals(GET_RUN) if is_selected(rivals[0])]
+    speedups = [timing.get_speedups(runs[rivals[1]], runs[rivals[rival]]) for rivals in selected]
+    return list(map(median, speedups)), min(map(min, speedups))
+
+
+def make_port_outcomes():
+    equal, worst_equal = get_port_speedups(lambda ddp: ddp.slowdown == 1, 0)
+    (moving, worst), (alone, worst_alone) = (get_port_speedups(lambda ddp: ddp.turn, rival) for rival in (0, 2))
+    permanent, dropped = (get_port_speedups(lambda ddp: ddp.slowdown > 1 and not ddp.turn, k)[0] for k in (0, 2))
+    (equal,) = {f"{speedup:.1f}" for speedup in equal}
+    two, four, eight = (f"{row['steps'] - 1:.0%}" for row in adam.count_steps(GET_RUN).values())
+    assert two == four
+    return {
+        "A ported loop on equal ranks": [f"is {equal}, and {worst_equal:.1f} in the worst run"],
+        "A ported loop whose slow rank keeps changing": [
+            f"is {format_range(moving)}, and {worst:.1f} in the worst run",
+            f"one rank alone, it is {format_range(alone)}, but {worst_alone:.1f} in the worst run",
+        ],
+        "A ported loop with one rank that is always slow": [
+            f"is {format_range(permanent)}, but only {format_range(dropped)} over the fast rank"
+        ],
+        "A ported loop with a well-tuned AdamW": [f"{two} more on two or four equal ranks, and {eight} more on eight"],
+    }
+
+
+def get_host_speedups(condition):
+    """Return LayUp's speedup to the target on one host for each workload, and that of its worst run."""
+    results = [workload["conditions"][condition] for workload in load("wall_clock")["workloads"].values()]
+    times = [[method["to_target"] for method in result["methods"].values()] for result in results]
+    worst = min(theirs / ours for layup, ddp, _ in times for ours, theirs in zip(layup, ddp, strict=True))
+    return [float(result["speedup_to_target"].split()[0]) for result in results], worst
+
+
+def make_wall_clock_outcomes():
+    (equal, worst_equal), (slow, worst_slow) = map(get_host_speedups, ("no straggler", "4× straggler"))
+    link = load("wall_clock")["slow_link"]
+    gain, loss = (
+        100 * (fmean(methods["LayUp, two-way"]["accuracy"]) - fmean(methods["DDP"]["accuracy"]))
+        for methods in (link["equal_time"]["methods"], link["methods"])
+    )
+    return {
+        "Equal workers on one host": [f"of {format_range(equal)} comes", f"{worst_equal:.2f} in the worst run"],
+        "A slow worker on one host": [
+            f"is {format_range(slow)}, and {worst_slow:.1f} in the worst run",
+            f"only {(1 + 1 / 4) / (2 / 4)}",
+        ],
+        "A slow link": [f"{gain:.1f} points more accurate than DDP in equal time, but {-loss:.1f} less"],
+    }
+
+
+def make_simulated_outcomes():
+    _, slow, eight, small, _ = group_final_runs().values()
+    speedup = get_mean(slow["ddp"], "seconds") / get_mean(slow["layup"], "seconds")
+    saving = 1 - get_mean(eight["layup"], "seconds") / get_mean(eight["ddp"], "seconds")
+    gap = max(
+        group["ddp"][seed]["accuracy"] - run["accuracy"]
+        for group in (eight, small)
+        for runs in group.values()
+        for seed, run in runs.items()
+    )
+
+    ratios = {row["key"]: row["interval"][0] for row in load("claims")["simulated"]["rows"]}
+    wins = [ratios[key] for key in ("ddp_slow_link", "delay", "straggler_ddp")]
+
+    shards = load("non_iid")
+    rows = [row for title, row in shards["optimizers"].items() if "IID" not in title and "DDP" in row]
+    gaps = [100 * (fmean(row["DDP"]["accuracy"]) - fmean(row["LayUp"]["accuracy"])) for row in rows]
+    ddp = shards["optimizers"]["SGD with momentum, cosine decay"]["DDP"]  # A link does not change its accuracy.
+    link_gap = 100 * (fmean(ddp["accuracy"]) - fmean(shards["links"]["One slow link"]["average"]["accuracy"]))
+    return {
+        "A slow worker among three that train a ResNet": [
+            f"is {speedup:.1f}, but only {get_lead_over_dropping():.1f} if DDP drops"
+        ],
+        "Eight equal workers that train a ResNet": [f"{saving:.0%} less time", f"up to {100 * gap:.1f} points lower"],
+        "Non-IID shards and a fast network": [
+            "is {ddp_free:.2f}, but {ddp_default:.2f} with the default probability and {ddp_one_way:.2f}".format(
+                **ratios
+            )
+        ],
+        "Non-IID shards and a slow link or worker": [f"is {format_range(wins)},"],
+        "Shards that are sorted by label": [
+            f"{format_range(gaps, '.0f')} points lower, and {link_gap:.0f} points lower if one link"
+        ],
+    }
+
+
+def test_every_number_in_the_table_of_wins_and_losses_comes_from_the_data():
+    expected = make_port_outcomes() | make_wall_clock_outcomes() | make_simulated_outcomes()
+    outcomes = read_outcomes()
+    assert outcomes.keys() - {"Fast GPUs with short steps"} == expected.keys()
+    for situation, (text, _) in outcomes.items():
+        for phrase in expected.get(situation, []):
+            assert phrase in text
+            text = text.replace(phrase, "")
+        assert not NUMBER.search(NAMES.sub("", text)), text
+
+
+def test_table_of_wins_and_losses_marks_the_simulated_rows():
+    simulated = {situation for situation, (_, kind) in read_outcomes().items() if kind.startswith("Simulated")}
+    assert simulated == make_simulated_outcomes().keys()
+
+
+def test_comparisons_quote_the_controls_of_staleness():
+    runs = load("cifar10")["controls"].values()
+    accuracies = {run["name"]: run["accuracy"] for run in [*runs, *get_best_settings().values()]}
+
+    def get_gap(name, other):
+        return round(100 * (accuracies[name] - accuracies[other]))
+
+    stashed, whole, no_queue = (
+        get_gap("pd-asgd", f"pd-asgd, {change}") for change in ("stashed weights", "whole-model updates", "no queue")
+    )
+    text = read_prose("docs/comparisons.md")
+    assert f"ends {get_gap('sgd', 'pd-asgd')} points below SGD, and Hogwild! {get_gap('sgd', 'hogwild')}" in text
+    assert f"{stashed} points with stashed weights and {whole} with whole-model updates, but gains {-no_queue}" in text
+
+
+def test_comparisons_quote_the_accuracies_on_slow_links():
+    methods, links = load("wall_clock")["slow_link"]["equal_time"]["methods"], load("non_iid")["links"]
+    phrase = "DDP reaches {:.1%}, local SGD {:.1%}, two-way LayUp {:.1%} and one-way LayUp {:.1%}"
+
+    text = read_prose("docs/comparisons.md")
+    assert phrase.format(*(fmean(each["accuracy"]) for each in methods.values())) in text
+    for rule in links["Free network"]:
+        free, slow = (fmean(row[rule]["accuracy"]) for row in links.values())
+        assert f'from {free:.0%} to {slow:.0%} with `"{rule}"`' in text
+
+
+def test_comparisons_quote_the_runs_of_lesson_09():
+    results = load("lesson09")
+    timings, cells = results["changed"]["when"], results["cells"]["alike"]["x10"]["now"]
+    skewed, iid = [timings["skewed"]["x1"], timings["skewed"]["x10"]], timings["alike"]["x1"]
+    (speedup,) = {f"{result['ratio'][0]:.1f}" for result in skewed}
+    scores = [cells[rule]["score"] for rule in ("alone", "average", "push_sum", "relaxed")]
+
+    text = read_prose("docs/comparisons.md")
+    assert f"gains {format_range([100 * result['gain'][0] for result in (*skewed, iid)])} points" in text
+    assert f"the target {speedup} times as fast on non-IID shards" in text
+    assert iid["ratio"][1] < 1  # "not clearly faster on IID shards"
+    assert "{:.1%} without gossip, {:.1%} with two-way LayUp and {:.1%} with one-way".format(*scores) in text
+    assert f"weakens that effect, and reaches {scores[-1]:.1%}" in text
+
+
+def test_comparisons_quote_the_exchange_rules():
+    rules = load("exchanges")["rules"]
+    times = {name: [tuple(each["seconds_to_target"]) for each in rule.values()] for name, rule in rules.items()}
+    misses = {name.removesuffix(", p 1"): sum(each.count(None) for each in rule) for name, rule in times.items()}
+    pairs = list(zip(times["average, p 0.5"], times["average, p 1"], strict=True))
+    wins = sum(None not in default and Ratio.of(Sample(default), Sample(ours)).is_above(1) for default, ours in pairs)
+
+    text = read_prose("docs/comparisons.md")
+    assert [name for name, count in misses.items() if not count] == ["average", "relaxed", "sync SGD"]
+    assert f"in {wins} of the {len(pairs)} conditions" in text
+    assert f"missed in {misses['push-sum']} runs, or in {misses['push-sum by rate']} with" in text
+    assert f'`"cumulative"` missed in {misses["cumulative"]},' in text
+
+
+def test_benchmarks_quote_the_errors_of_the_simulator():
+    clusters, rows = load("gpu_clusters")["All"], load("calibration")["rows"]
+    errors = [median(row["ratios"]) - 1 for row in rows]
+    large = [error for error in errors if abs(error) > 0.15]
+
+    text = read_prose("docs/benchmarks.md")
+    assert "predicts {settings} published".format(**clusters) in text
+    assert "{optimistic} of the predictions are too fast".format(**clusters) in text
+    assert "{lowest:+.0%} to {highest:+.0%}, and their median size is {median_absolute:.0%}".format(**clusters) in text
+    assert f"In {len(rows) - len(large)} of {len(rows)} settings" in text
+    assert re.search("too high by {:.0%} for DDP and {:.0%} for local SGD .* {:.0%} for LayUp".format(*large), text)
+    assert f"err by up to {max(abs(ratio - 1) for row in rows for ratio in row['ratios']):.0%}" in text

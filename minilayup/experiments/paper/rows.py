@@ -163,7 +163,8 @@ def _run_seeds(study: Study, title: str, trial: Trial) -> list[Outcome]:
 def make_drift_rows(study: Study) -> Iterator[Row]:
     """Compare the time average of drift with that of periodic averaging, at equal bytes.
 
-    Per step, local SGD sends 2(n - 1) / (n H) models, and pairwise averaging 2p.
+    Per step, local SGD sends 2(n - 1) / (n H) models, and pairwise averaging 2p. Both average after their
+    update. `ADPSGD` averages before it, so comparing with it would not isolate the effect of layer-wise exchange.
     """
     options = {"samples": study.protocol.samples // 4, "lr": 0.1}
     probability = (WORKERS - 1) / WORKERS / 2
@@ -188,7 +189,10 @@ def make_memory_rows(study: Study) -> Iterator[Row]:
 
 
 def make_accuracy_rows(study: Study) -> Iterator[Row]:
-    """Compare the accuracy after a long run with that of synchronous training with as many replicas and shards."""
+    """Compare the accuracy after a long run with that of synchronous training with as many replicas and shards.
+
+    Each side has its tuned optimizer, with cosine decay.
+    """
     samples = round(study.protocol.samples * 100_000 / 25_600)  # Ten epochs with the default protocol.
 
     def measure(condition: Condition, contestant: Contestant) -> Sample:

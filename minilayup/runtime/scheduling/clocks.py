@@ -41,7 +41,7 @@ def _keep_freed_memory() -> None:
     """Allocate and free a large block, so that glibc does not return the activations to the system after every step.
 
     glibc keeps twice as much free memory as the largest block freed so far (see M_MMAP_THRESHOLD in mallopt(3)), and
-    a new process has freed no large block.
+    a new process has freed no large block. A run may therefore keep 32 MB of freed memory per thread.
     """
     large_block = bytes(2**24)
     del large_block
