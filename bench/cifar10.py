@@ -5,6 +5,10 @@
     python bench/cifar10.py layup --download --gpu --model resnet20 --workers 8    # A row of docs/comparisons.md
 
 A checkpoint is saved after every epoch and on Ctrl-C. Repeat the command to continue an interrupted run.
+
+``--data FOLDER`` reads torchvision's files, or images in ``train/CLASS/`` and ``test/CLASS/``. To reproduce the
+published accuracies, use a lossless format such as PNG, because JPEG changes the pixels. On Windows, or if workers
+share a GPU, ``--gpu`` uses threads, with `SyncSGD` in place of DDP.
 """
 
 from __future__ import annotations

@@ -38,6 +38,15 @@ TUPLE_WARNING = (
 class Task:
     """A learning problem: a model, its training and test data, and a loss.
 
+    Each worker has its own copy of the state that the forward pass changes, such as a counter or a dict of statistics.
+    Workers that share a replica, as in Hogwild!, also share its buffers. With several forward threads, PD-ASGD's result
+    has the attributes of the first. In PD-ASGD and in pipelines, a backward pass changes only the attributes of its own
+    batch's copy of the model.
+
+    As in PyTorch, ``DataLoader([xs, ys])`` has two samples, so use ``TensorDataset(xs, ys)``. Whether ``collate_fn``
+    applies to a single test tensor, or to a tuple from ``Tensor.split``, is guessed from the shapes and dtypes of the
+    training data. To be explicit, pass a `DataLoader`.
+
     Attributes:
         model: Function without arguments that returns a new `nn.Module`. A module is also accepted and is copied for
             each run. It trains as after ``model.train()``, including any overrides of that method. Submodules in

@@ -4,6 +4,9 @@ An optimizer that computes the weights from master weights, or from a schedule-f
 does not reach that copy too. Nothing says which tensor is one, so the ranks average all floating-point state that has
 its parameter's shape. State appears during training, and not on all ranks at once. A message therefore names its
 tensors, and the receiver merges those that it has too.
+
+The state is always averaged in pairs and as float32, whatever the exchange rule. The ranks start from rank 0's state
+and end with the mean. That costs bandwidth, and host memory for two copies.
 """
 
 from __future__ import annotations

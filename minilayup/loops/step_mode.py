@@ -17,6 +17,19 @@ the next ``step()``, so ranks that reload would keep passing such weights back t
 loop has replaced exploded weights, all ranks drop exploded merges for the rest of the context.
 
 The copy is divided into *buckets* of several layers, each of which is one `Layer` of a `Replica`, and one message.
+
+Besides entry and exit, a rank waits in two places, both in ``step()``. It waits for the peer's reply, which the peer's
+network thread sends however slowly the peer trains. These waits take at most 5% of the time on average, and a single
+one at most a fifth of a step. The wait is omitted while that peer's replies take longer, as on a slow link, and a late
+reply is applied in the next ``step()``. A rank also waits until its GPU has finished the step, because the merges would
+otherwise queue behind it, and for the norms that detect a reload or a mask.
+
+A bucket counts as exploded if its norm is over 1,000, and over 1,000 times that of the weights that it is merged with
+or replaced by. After a reload, the average on exit leaves out a rank that has received such a merge without training on
+it. A value that every rank sets after its last step, such as a pruned weight, is kept on exit, up to the rounding of
+the average.
+
+A step that a ``GradScaler`` skips does not count as a step, unless the optimizer is fused.
 """
 
 from __future__ import annotations

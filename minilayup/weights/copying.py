@@ -2,6 +2,11 @@
 
 Sharing uses PyTorch's copy-on-write storage: two tensors read the same memory until one of them is written, which
 first gives that tensor a private copy. ``Tensor.data_ptr()`` counts as a write, so use `address` instead.
+
+Replicas in one process and on one device share their frozen weights in this way. A replica gets its own copy if it
+modifies them, its kernels ask for write access, or several threads use it. Worker processes each have a copy, and so do
+replicas on any GPU but the current one. On a machine with several GPUs, the models that a run hands to the user still
+share their frozen weights if less than twice the model's size is free.
 """
 
 from __future__ import annotations

@@ -25,6 +25,18 @@ SERVER = -1  # The interface of shared state that belongs to no worker, such as 
 class Link:
     """The simulated connection of each worker to the network.
 
+    Each worker or parameter server has one full-duplex interface, which serves transfers in order. An all-reduce of S
+    bytes among n workers occupies every interface for ``2 * (n - 1) / n * S / bandwidth``, and adds one latency per
+    sequential message. Gossip skips a send while an earlier one is in flight, as it does between real nodes.
+
+    With ``link={worker: Link(...)}``, unlisted workers and a parameter server have ideal links. A message has the worse
+    latency and loss of its two ends. A collective assumes the worst link everywhere, which overstates a ring's latency.
+
+    DDP's broadcast of the buffers before each forward pass takes as long as one message. Its bytes are not counted, and
+    neither are those of the final averaging. At a checkpoint and at the end of training, a push-sum message in transit
+    returns its push-sum weight to the sender, because merging it would undo training. With ``loss=1``, collectives
+    fail, and gossip methods report infinite times.
+
     Args:
         latency: Delay from sending to arrival, in the clock's seconds (virtual seconds on the virtual clock).
         bandwidth: Bytes per second that a worker can send, and at the same time receive, over all of its peers.

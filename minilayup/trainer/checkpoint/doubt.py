@@ -2,6 +2,16 @@
 
 A doubtful state never replaces a checkpoint, and is written to a side file next to it. A file that a state does not
 continue is renamed instead of being replaced.
+
+That includes another run's checkpoint or side file, a later checkpoint of the same run, a damaged file and another
+program's file. Runs that save to the same path at the same time keep each other's checkpoints, provided that the file
+system has locks. If the path is a symbolic link, its target is replaced, and the other files go to the target's folder.
+
+A new checkpoint gets the permissions and the group of the file that it replaces. Each save also withdraws any wider
+access to the side files that it uses, including shared frozen weights, if the user owns them.
+
+A lost rank may still be running and try to save. Its state is doubtful if it knows that it was declared lost, if the
+checkpoint lists it as lost, or if the job has resumed and saved without it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""Checks of a run's state, so that a diverged run is reported and never replaces a good checkpoint."""
+"""Checks of a run's state, so that a diverged run is reported and never replaces a good checkpoint.
+
+A state is doubtful if the loss of a trial batch has exploded, is not finite or raises an exception, if the weights have
+exploded, or if running statistics are not finite. Large weights count as useful, and not as exploded, if dividing them
+by ten would undo most of the improvement in the loss. The limit is higher for biases, and for models with a large
+initial loss.
+
+The trial batch runs only if a buffer is not finite, or if the training loss or the weights have grown by orders of
+magnitude. Non-finite values from before training are allowed. So are ``-inf`` in a buffer, as in an attention mask, and
+NaN in a buffer other than running statistics if it does not affect the loss.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Detection of a learning rate schedule that was written for another clock, such as epochs instead of steps."""
+"""Detection of a learning rate schedule that was written for another clock, such as epochs instead of steps.
+
+A run checks its schedule before it trains or resumes, for at most `MAX_STEPS` steps ahead. With ``seconds=`` or
+``target=``, the length is unknown, so the check comes after the run. Warm restarts, ``CyclicLR`` and a cosine that
+changes only once per epoch may rise without a warning. Custom loops are not checked.
+"""
 
 from __future__ import annotations
 

@@ -49,6 +49,10 @@ ALTERNATIVE = "use engine='threads'"
 class Processes:
     """An engine that runs each worker in its own process, in wall-clock time.
 
+    Workers start again after each checkpoint. In Python 3.14, a ``DataLoader`` with workers starts the fork server,
+    which forces the slower "spawn", unless you pass that loader another ``multiprocessing_context``. After the error
+    "AF_UNIX path too long", set ``TMPDIR`` to a shorter path.
+
     Args:
         start: The multiprocessing start method. "forkserver" forks workers almost instantly from a server that has
             imported PyTorch and stays alive until Python exits. "spawn" starts a new interpreter per worker, which

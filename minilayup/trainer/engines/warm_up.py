@@ -2,6 +2,9 @@
 
 CUDA loads a kernel on first use. cuBLAS handles and cuDNN plans belong to a thread, and the caching allocator's memory
 to a stream. Every run starts new threads, so each of them computes one batch that changes no weights and no RNG state.
+
+This happens at the start and after each checkpoint, without the backward hooks on modules, parameters and the loss. If
+the loss updates tensors of its own, the batch is omitted and the first step is slower.
 """
 
 from __future__ import annotations

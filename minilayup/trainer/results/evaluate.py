@@ -3,6 +3,19 @@
 The thread that completes an evaluation interval pauses the run's clock, which halts all training threads. The thread
 that called `minilayup.train` then scores the replicas and resumes the clock. An evaluation needs one temporary copy of
 the trainable weights, and keeps only its `Point`.
+
+`SyncSGD` and `DDP` are evaluated between two steps, so their scores are the same on every engine. So are those of
+`LocalSGD`, `SlowMo` and `DiLoCo` if ``evaluate_every`` is a multiple of the samples per round. These three are scored
+just before they average. In other cases, an evaluation may find the workers at different steps, although torchrun
+pauses the ranks of any synchronous method at the same step.
+
+A test ``DataLoader`` may have any sampler. A random sampler gets one fixed order, and a ``DistributedSampler`` gives
+the batches of all ranks. Each batch is weighted by its number of indices, even if the ``collate_fn`` drops some. With
+``batch_size=None``, it is weighted by the first dimension, which all of its fields must share.
+
+Other test data of a custom task are evaluated at the training batch size. To save time, a model with over 32 MiB of
+weights and far smaller activations gets larger batches. That requires test data in tensors, and a metric from
+``tasks.classification_*``.
 """
 
 from __future__ import annotations

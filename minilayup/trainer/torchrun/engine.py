@@ -25,6 +25,17 @@ from ..results.result import Result
 class Torchrun:
     """An engine that runs one worker in each process started by torchrun and measures wall-clock time.
 
+    Data of any size travel in frames of at most 16 MiB, and a connection that announces a larger one is dropped. Every
+    frame counts as a heartbeat, and senders adapt to the link's speed, so transfers may take any time. However, if you
+    set ``silence``, a link must carry 32 KiB for each pair of sender and receiver within that time, plus other queued
+    traffic. A collective must finish within 30 minutes or twice ``patience``, whichever is longer, unless you create
+    the process group with another timeout.
+
+    A rank that was declared lost exits after five seconds if it is stuck. In `minilayup.layup`, it raises `WorkerLost`
+    at the loop's next step, and exits if that takes over ``silence`` seconds (at least five). When it rejoins from a
+    checkpoint, it gets an equal share of the lost push-sum weight. Its optimizer state, loss scale and dropout seed are
+    new, and its schedule continues.
+
     Args:
         start: Seconds to wait for all ranks to join.
         silence: Heartbeat timeout: seconds without any message from a rank before it counts as lost. By default, a
