@@ -28,7 +28,7 @@ def bench(
     from .experiments.benchmarks.suite import as_json, main_table, run_all
 
     with plain_errors():
-        results = run_all(pairs=pairs, only=only)
+        results = run_all(pairs=pairs, only=only or "")
         typer.echo(as_json(results) if json else main_table(results))
 
 

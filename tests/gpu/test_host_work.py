@@ -12,6 +12,7 @@ from minilayup.experiments.benchmarks import host_cost, suite
 from minilayup.experiments.race import report, runner
 from minilayup.experiments.sweep import Sweep
 from minilayup.runtime.gpu.streams import Streams
+from tests.experiments.benchmarks.tiny import shrink_benchmarks
 
 
 def get_selection():
@@ -55,11 +56,11 @@ def test_host_cost_benchmark_uses_the_gpus(library, monkeypatch):
         return lu.tasks.classification_loss(model, batch)
 
     monkeypatch.setattr(host_cost, "classification_loss", loss)
-    monkeypatch.setattr(host_cost, "FEW_STEPS", 2)
-    result = host_cost.measure_host_cost(library, workers=2, pairs=1, tiny=True)
+    shrink_benchmarks(monkeypatch)
+    result = host_cost.measure_host_cost(library, workers=2, pairs=1)
     assert devices == set(TWO_GPUS)
     assert gpu.get_device_name(0) in result.what
-    assert " none " in suite.main_table([result])  # It has no bound.
+    assert " none " in suite.main_table({library: result})  # It has no bound.
 
 
 @pytest.mark.ci_cases("GPU")

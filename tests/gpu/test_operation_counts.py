@@ -5,6 +5,7 @@ import torch
 from gpus import IS_SIMULATED
 
 from minilayup.experiments.benchmarks.operations import METHODS, log_operations, measure_operations
+from tests.experiments.benchmarks.tiny import shrink_benchmarks
 
 
 def test_only_operations_that_launch_work_are_logged(device):
@@ -18,7 +19,8 @@ def test_only_operations_that_launch_work_are_logged(device):
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_training_threads_are_counted(method):
-    result = measure_operations(method, pairs=1, tiny=True)
+def test_training_threads_are_counted(method, monkeypatch):
+    shrink_benchmarks(monkeypatch)
+    result = measure_operations(method, pairs=1)
     assert result.median >= 11  # The matrix products of an MLP with four layers.
     assert ("simulated" in result.what) == IS_SIMULATED

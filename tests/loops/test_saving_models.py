@@ -56,7 +56,7 @@ def test_copy_for_the_user_reuses_the_memory_of_the_gradients(callback):
 from functools import partial
 from minilayup.experiments.benchmarks import call_cost
 call_cost.train = partial(call_cost.train, on_evaluation={callback})
-print(call_cost.measure_here("sgd", "100 MB")["memory"])
+print(call_cost.measure_here("sgd", *call_cost.SIZES["100 MB"])["memory"])
 """
     assert float(subprocess.check_output([sys.executable, "-c", script])) < 4  # Weights, momentum and one more model.
 

@@ -27,30 +27,29 @@ BATCH_SIZE = 64
 BOUNDS = {1.0: 1.32, 4.0: 2.0, 10.0: 4.0}  # Minimum speedup, by the straggler's slowdown factor.
 
 
-def time_to_target(task: Task, method: Method, lr: float, seed: int, slow: float, tiny: bool) -> float:
+def time_to_target(task: Task, method: Method, lr: float, seed: int, slow: float) -> float:
     """Return the wall-clock seconds until the averaged model reaches the accuracy `TARGET`, or else infinity."""
-    samples = 10 * BATCH_SIZE if tiny else SAMPLES
     try:
         result = train(
             task,
             method,
-            samples=samples,
+            samples=SAMPLES,
             batch_size=BATCH_SIZE,
             rule=rules.SGD(lr=lr),
-            schedule=rules.WarmUp(samples // 12),
+            schedule=rules.WarmUp(SAMPLES // 12),
             engine="processes",
             slow={0: slow},
             seed=seed,
             trace=False,
-            evaluate_every=samples // (2 if tiny else EVALUATIONS),
+            evaluate_every=SAMPLES // EVALUATIONS,
             progress=False,
         )
     except Diverged:
         return math.inf
-    return result.seconds if tiny else result.to_target(TARGET)
+    return result.to_target(TARGET)
 
 
-def measure_time_to_accuracy(pairs: int, tiny: bool = False, slow: float = 1.0) -> BenchmarkResult:
+def measure_time_to_accuracy(pairs: int, slow: float = 1.0) -> BenchmarkResult:
     """Measure DDP's time to the target accuracy divided by LayUp's, with worker 0 slowed down by ``slow``.
 
     Each pair of runs uses a different seed.
@@ -60,8 +59,8 @@ def measure_time_to_accuracy(pairs: int, tiny: bool = False, slow: float = 1.0) 
 
     def tune(name: str, method: Method) -> Timed:
         """Choose a method's learning rate, and return a workload that trains with the next seed in each call."""
-        run = partial(time_to_target, task, method, slow=slow, tiny=tiny)
-        rates[name] = GRID[0] if tiny else min(GRID, key=lambda lr: run(lr, TUNING_SEED))
+        run = partial(time_to_target, task, method, slow=slow)
+        rates[name] = min(GRID, key=lambda lr: run(lr, TUNING_SEED))
         seeds = itertools.count()
         return lambda: run(rates[name], next(seeds))
 
@@ -73,5 +72,4 @@ def measure_time_to_accuracy(pairs: int, tiny: bool = False, slow: float = 1.0) 
     description = (
         f"seconds to {TARGET:.0%}, CNN, {describe_workers(slow)}: DDP / LayUp; learning rates {chosen} from {GRID}"
     )
-    name = "accuracy" if slow == 1 else f"accuracy-slow-{slow:g}"
-    return BenchmarkResult.of(name, description, speedups, BOUNDS[slow], ">=")
+    return BenchmarkResult.of(description, speedups, BOUNDS[slow], ">=")

@@ -22,7 +22,7 @@ from ...models import mlp
 from ...tasks import Task, classification_loss
 from ...trainer.train import train
 from ...weights.memory import count_bytes
-from .timing import LR, BenchmarkResult, alternate, divide, take_plain_step
+from .timing import LR, BenchmarkResult, Unavailable, alternate, divide, take_plain_step
 
 METHODS = {"sgd": SGD(), "layup": LayUp(2)}
 BOUNDS = {"memory": {"sgd": 4.0, "layup": 7.0}, "cpu": {"sgd": 1.15, "layup": 1.6}}
@@ -39,7 +39,7 @@ class Size(NamedTuple):
     steps: int
 
 
-SIZES = {"3 MB": Size(256, steps=10), "100 MB": Size(1536, steps=40), "1 GB": Size(4960, steps=10)}
+SIZES = {"100 MB": Size(1536, steps=40), "1 GB": Size(4960, steps=10)}
 
 
 def read_peak_memory() -> int:
@@ -60,9 +60,8 @@ def train_plain(task: Task, steps: int) -> None:
                 task.loss(model, task.test.source)
 
 
-def measure_here(method: str, size: str) -> dict[str, float]:
+def measure_here(method: str, width: int, steps: int) -> dict[str, float]:
     """Train with a method or the "plain" loop. Return the CPU seconds and the added peak memory in model copies."""
-    width, steps = SIZES[size]
     torch.set_num_threads(1)
     torch.manual_seed(0)
     inputs = torch.randn(steps * BATCH_SIZE, 784)
@@ -84,36 +83,30 @@ def measure_here(method: str, size: str) -> dict[str, float]:
 
 
 @cache  # The memory and CPU benchmarks report the same runs.
-def measure_in_processes(method: str, size: str, pairs: int) -> dict[str, list[dict[str, float]]]:
-    """Call `measure_here` in new processes, alternately for the plain loop and a method."""
+def measure_in_processes(method: str, size: Size, pairs: int) -> list[list[dict[str, float]]]:
+    """Call `measure_here` in new processes, and return the results of the plain loop and those of a method."""
 
     def measure(name: str) -> Any:
-        return json.loads(subprocess.check_output([sys.executable, "-m", __name__, name, size]))
+        return json.loads(subprocess.check_output([sys.executable, "-m", __name__, json.dumps([name, *size])]))
 
-    plain, ours = alternate([partial(measure, "plain"), partial(measure, method)], pairs)
-    return {"plain": plain, method: ours}
+    return alternate([partial(measure, "plain"), partial(measure, method)], pairs)
 
 
-def measure_call(method: str, quantity: str, pairs: int, tiny: bool = False, large: bool = False) -> BenchmarkResult:
+def measure_call(method: str, quantity: str, size: str, pairs: int) -> BenchmarkResult:
     """Measure the peak "memory" of a `train` call in model copies, or its "cpu" time relative to a plain loop."""
-    name = f"{'1gb' if large else 'cost'}-{quantity}-{method}"
     if not STATUS.exists():
-        return BenchmarkResult.missing(name, f"it reads {STATUS}, which only Linux has")
-    size = "1 GB" if large else "100 MB"
-    if tiny:
-        size = "3 MB"
+        raise Unavailable(f"it reads {STATUS}, which only Linux has")
 
-    costs = measure_in_processes(method, size, min(pairs, MAX_PAIRS))
-    values = [cost[quantity] for cost in costs[method]]
-    plain = [cost[quantity] for cost in costs["plain"]]
+    runs = measure_in_processes(method, SIZES[size], min(pairs, MAX_PAIRS))
+    plain, values = ([cost[quantity] for cost in costs] for costs in runs)
     workload = f"{size} MLP, {SIZES[size].steps} steps, {EVALUATIONS} evaluations: {METHODS[method]}"
     if quantity == "memory":
         description = f"peak memory in model copies, {workload} (plain loop: {statistics.median(plain):.1f})"
     else:
         values = divide(values, plain)
         description = f"CPU time of the whole call, {workload} / plain loop"
-    return BenchmarkResult.of(name, description, values, BOUNDS[quantity][method])
+    return BenchmarkResult.of(description, values, BOUNDS[quantity][method])
 
 
 if __name__ == "__main__":
-    json.dump(measure_here(*sys.argv[1:]), sys.stdout)
+    json.dump(measure_here(*json.loads(sys.argv[1])), sys.stdout)

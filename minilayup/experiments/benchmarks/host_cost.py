@@ -28,6 +28,7 @@ from .timing import BenchmarkResult, ratios, train_steps
 
 BATCH_SIZE = 2
 FEW_STEPS = 8  # A run of this length is subtracted, which removes the setup and the evaluation.
+STEPS = 120
 LR = 1e-4
 MOMENTUM = 0.9
 
@@ -102,25 +103,23 @@ def train_with(library: str, workers: int, steps: int, devices: Sequence[str] = 
             list(pool.map(train_by_hand, range(workers)))
 
 
-def time_steps(run: Callable[[int], None], steps: int) -> float:
-    """Return the CPU seconds that ``steps`` further steps add to a run."""
+def time_steps(run: Callable[[int], None]) -> float:
+    """Return the CPU seconds that `STEPS` further steps add to a run."""
     start = time.process_time()
-    if steps > FEW_STEPS:  # Otherwise noise could make the difference negative.
-        run(FEW_STEPS)
+    run(FEW_STEPS)
     middle = time.process_time()
-    run(FEW_STEPS + steps)
+    run(FEW_STEPS + STEPS)
     return time.process_time() - middle - (middle - start)
 
 
-def measure_host_cost(library: str, workers: int, pairs: int, tiny: bool = False) -> BenchmarkResult:
+def measure_host_cost(library: str, workers: int, pairs: int) -> BenchmarkResult:
     """Measure the CPU time per LayUp step of "train" or the "core", relative to a hand-written hook loop."""
-    steps = 2 if tiny else 120
     devices = gpus()[:workers] or ["cpu"]
-    ours = partial(time_steps, partial(train_with, library, workers, devices=devices), steps)
-    by_hand = partial(time_steps, partial(train_with, "by hand", workers, devices=devices), steps)
+    ours = partial(time_steps, partial(train_with, library, workers, devices=devices))
+    by_hand = partial(time_steps, partial(train_with, "by hand", workers, devices=devices))
     place = "the CPU, without streams" if "cpu" in devices else " and ".join(map(get_device_name, devices))
     place += " (simulated)" if is_simulated(devices) else ""
     name = {"train": "lu.train with its trace", "core": "core.train"}[library]
     description = f"CPU time per step, 41 tiny layers, {workers} LayUp worker(s) on {place}: {name} / hook loop"
     with preserve_torch_state():
-        return BenchmarkResult.of(f"host-cost-{library}-{workers}", description, ratios(ours, by_hand, pairs), math.inf)
+        return BenchmarkResult.of(description, ratios(ours, by_hand, pairs), math.inf)

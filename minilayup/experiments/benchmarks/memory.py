@@ -17,7 +17,7 @@ from .timing import BenchmarkResult, make_task
 BATCH_SIZE = 4
 
 
-def measure_gradient_memory(pairs: int, tiny: bool = False) -> BenchmarkResult:
+def measure_gradient_memory(pairs: int) -> BenchmarkResult:
     """Measure the peak gradient memory of layer-wise updates, relative to the size of the largest layer.
 
     The result's description gives the same ratio for a plain loop, tied weights and two backward threads.
@@ -42,4 +42,4 @@ def measure_gradient_memory(pairs: int, tiny: bool = False) -> BenchmarkResult:
         f"peak gradient bytes, GPT: layer-wise run / largest layer ({details}); "
         f"including activations, layer-wise run / plain loop: {total_ratio:.2f}"
     )
-    return BenchmarkResult.of("gradient-memory", description, [layerwise.gradients / largest_layer], 1.05)
+    return BenchmarkResult.of(description, [layerwise.gradients / largest_layer], 1.05)

@@ -11,13 +11,15 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Mapping, Sequence
 
+from .timing import Unavailable
+
 ISOLATE = ["setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"]
 WAIT_FOR_LINK = ["sh", "-c", 'echo && read _ && "$@"', "sh"]  # Signals readiness, then waits for a line on stdin.
 
 Host = subprocess.Popen[str]  # ``kill()`` ends all of the host's processes.
 
 
-class NoNetwork(RuntimeError):
+class NoNetwork(Unavailable):
     """The error raised when this machine cannot create a simulated network."""
 
 

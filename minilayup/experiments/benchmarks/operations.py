@@ -23,7 +23,7 @@ from ...runtime.gpu.simulated import is_simulated
 from ...runtime.scheduling.threads import Clock
 from ...tasks import Task
 from ...trainer.config.devices import gpus
-from .timing import BenchmarkResult, make_image_task, take_plain_step, train_steps
+from .timing import BenchmarkResult, Unavailable, make_image_task, take_plain_step, train_steps
 
 METHODS = {"sgd": SGD(), "sync": SyncSGD(2), "layup": LayUp(2, probability=1.0)}
 BOUNDS = {"sgd": 260, "sync": 260, "layup": 420}
@@ -83,15 +83,13 @@ def count_per_step(count: Callable[[int], int]) -> float:
     return (count(6) - count(4)) / 2
 
 
-def measure_operations(method: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
+def measure_operations(method: str, pairs: int) -> BenchmarkResult:
     """Count a method's GPU operations per batch of ResNet-18 with AdamW."""
-    name = f"cost-ops-{method}"
     devices = gpus()[: METHODS[method].replicas]
     if not devices:
-        return BenchmarkResult.missing(name, "PyTorch finds no usable GPU")
+        raise Unavailable("PyTorch finds no usable GPU")
 
-    model = partial(models.mlp, width=8, inputs=64) if tiny else models.resnet18
-    task = make_image_task(model, samples=64, test_samples=2, side=8)
+    task = make_image_task(models.resnet18, samples=64, test_samples=2, side=8)
     for device in devices:  # Otherwise only the first run would copy the data.
         task.train.on(torch.device(device))
 
@@ -100,7 +98,7 @@ def measure_operations(method: str, pairs: int, tiny: bool = False) -> Benchmark
     fused = count_per_step(partial(count_plain_loop, task, devices[0], fused=True))
     hardware = ", ".join(devices) + (" (simulated)" if is_simulated(devices) else "")
     description = (
-        f"GPU operations per {'MLP' if tiny else 'ResNet-18'} AdamW step on {hardware}: {METHODS[method]} "
+        f"GPU operations per ResNet-18 AdamW step on {hardware}: {METHODS[method]} "
         f"(plain loop: foreach {foreach:.0f}, fused {fused:.0f})"
     )
-    return BenchmarkResult.of(name, description, [ours], BOUNDS[method])
+    return BenchmarkResult.of(description, [ours], BOUNDS[method])

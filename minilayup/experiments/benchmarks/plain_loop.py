@@ -106,43 +106,39 @@ def time_training(task: Task, workload: Workload, *, method: Method, engine: str
 
 
 def measure_speedups(
-    workload: Workload, runs: dict[str, tuple[Method, str]], *, threads: int, pairs: int, tiny: bool
+    workload: Workload, runs: dict[str, tuple[Method, str]], *, threads: int, pairs: int
 ) -> dict[str, list[float]]:
     """Time a plain loop and each ``(method, engine)`` in turns, and return their throughputs relative to the loop."""
     task = workload.make_task()
     timers = [partial(time_plain_loop, task, threads=threads)]
     timers += [partial(time_training, task, method=method, engine=engine) for method, engine in runs.values()]
 
-    warm_up = replace(workload, steps=2)
-    if tiny:
-        workload = warm_up
-    else:
-        for timer in timers:
-            timer(warm_up)
+    for timer in timers:  # Warm-up.
+        timer(replace(workload, steps=2))
 
     plain, *others = alternate([partial(timer, workload) for timer in timers], min(pairs, MAX_PAIRS))
     return {name: divide(plain, seconds) for name, seconds in zip(runs, others)}
 
 
-def measure_one_worker(model: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
+def measure_one_worker(model: str, pairs: int) -> BenchmarkResult:
     """Measure the throughput of ``SGD()`` relative to a plain loop, with one thread each."""
     workload = WORKLOADS[model]
-    speedups = measure_speedups(workload, {"SGD": (SGD(), "threads")}, threads=1, pairs=pairs, tiny=tiny)
+    speedups = measure_speedups(workload, {"SGD": (SGD(), "threads")}, threads=1, pairs=pairs)
     description = f"samples/s, fused {workload.optimizer}, 1 thread: SGD() / plain loop"
-    return BenchmarkResult.of(f"cost-one-{model}", description, speedups["SGD"], 0.95, ">=")
+    return BenchmarkResult.of(description, speedups["SGD"], 0.95, ">=")
 
 
-def measure_two_workers(model: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
+def measure_two_workers(model: str, pairs: int) -> BenchmarkResult:
     """Measure the throughput of ``LayUp(2)`` on its faster engine relative to a plain loop with two threads."""
     workload = WORKLOADS[model]
     runs: dict[str, tuple[Method, str]] = {"threads": (LayUp(2), "threads")}
     if find_spec("fcntl"):  # Windows has no process engine.
         runs |= {"processes": (LayUp(2), "processes"), "DDP": (DDP(2), "processes")}
-    speedups = measure_speedups(workload, runs, threads=2, pairs=pairs, tiny=tiny)
+    speedups = measure_speedups(workload, runs, threads=2, pairs=pairs)
 
     best = max((values for name, values in speedups.items() if name != "DDP"), key=statistics.median)
     details = ", ".join(f"{name} {statistics.median(values):.2f}" for name, values in speedups.items())
     description = (
         f"samples/s, fused {workload.optimizer}: LayUp(2) on its faster engine / plain loop with 2 threads ({details})"
     )
-    return BenchmarkResult.of(f"cost-two-{model}", description, best, 1.10, ">=")
+    return BenchmarkResult.of(description, best, 1.10, ">=")

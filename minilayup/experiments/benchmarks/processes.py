@@ -25,7 +25,6 @@ from .timing import (
     BATCH_SIZES,
     LR,
     BenchmarkResult,
-    Timed,
     describe_workers,
     make_task,
     ratios,
@@ -35,10 +34,8 @@ from .timing import (
     train_steps,
 )
 
-Pair = tuple[Timed, Timed]
-
 BATCHES = {"mlp": 600, "cnn": 160, "gpt": 120}  # Per run.
-TINY_BATCHES = 8
+SENDS = 2000  # Per timing.
 MAX_PAIRS = 5
 
 # Lower bounds on LayUp's relative throughput, by model or by the straggler's slowdown factor.
@@ -47,13 +44,12 @@ DDP_BOUNDS = {"mlp": 2.5, "cnn": 1.35, "gpt": 1.05}
 DDP_STRAGGLER_BOUNDS = {4.0: 2.5, 10.0: 5.5}
 
 
-def time_training(task: Task, model: str, method: Method, tiny: bool, slow: float = 1.0) -> float:
+def time_training(task: Task, model: str, method: Method, slow: float = 1.0) -> float:
     """Train and return the seconds from when all workers are ready until the last one finishes."""
-    batches = TINY_BATCHES if tiny else BATCHES[model]
     result = train_steps(
         task,
         method,
-        batches,
+        BATCHES[model],
         BATCH_SIZES[model],
         rule=rules.SGD(lr=LR),
         engine="processes",
@@ -63,61 +59,42 @@ def time_training(task: Task, model: str, method: Method, tiny: bool, slow: floa
     return result.seconds
 
 
-def make_hogwild_pair(task: Task, model: str, tiny: bool) -> Pair:
-    """Create the workloads for PyTorch's Hogwild recipe and minilayup's `Hogwild`.
+def time_hogwild_recipe(task: Task) -> float:
+    """Time two processes that train the MLP with PyTorch's Hogwild recipe, as `time_training` does.
 
     The recipe shares one module and gives each process an optimizer. See "Hogwild" in
     https://docs.pytorch.org/docs/stable/notes/multiprocessing.html.
     """
-    batches = TINY_BATCHES if tiny else BATCHES[model]
+    context = get_context("forkserver")
+    barrier = context.Barrier(3)
+    target = partial(run_recipe_worker, task.model().share_memory(), task, BATCHES["mlp"] // 2, barrier)
+    workers = [context.Process(target=target, args=(rank,)) for rank in range(2)]
+    for worker in workers:
+        worker.start()
 
-    def time_recipe() -> float:
-        context = get_context("forkserver")
-        shared = task.model()
-        shared.share_memory()
-        ready = context.Barrier(3)
-        started = context.Barrier(3)
-        target = partial(
-            run_recipe_worker,
-            model=shared,
-            task=task,
-            batch_size=BATCH_SIZES[model],
-            batches=batches // 2,
-            ready=ready,
-            started=started,
-        )
-        workers = [context.Process(target=target, args=(rank,)) for rank in range(2)]
-        for worker in workers:
-            worker.start()
-
-        ready.wait()
-        start = time.perf_counter()
-        started.wait()
-        for worker in workers:
-            worker.join()
-        return time.perf_counter() - start
-
-    return time_recipe, partial(time_training, task, model, Hogwild(2), tiny)
+    barrier.wait()
+    start = time.perf_counter()
+    barrier.wait()
+    for worker in workers:
+        worker.join()
+    return time.perf_counter() - start
 
 
-def run_recipe_worker(
-    rank: int, model: nn.Module, task: Task, batch_size: int, batches: int, ready: Barrier, started: Barrier
-) -> None:
+def run_recipe_worker(model: nn.Module, task: Task, batches: int, barrier: Barrier, rank: int) -> None:
     """Train a shared model in one process of PyTorch's Hogwild recipe."""
     torch.set_num_threads(1)
     optimizer = torch.optim.SGD(model.parameters(), lr=LR)
     generator = torch.Generator().manual_seed(rank)
-    ready.wait()
-    started.wait()
+    barrier.wait()  # All processes are ready.
+    barrier.wait()  # The timer has started.
 
     for _ in range(batches):
-        indices = torch.randint(len(task.train), (batch_size,), generator=generator)
+        indices = torch.randint(len(task.train), (BATCH_SIZES["mlp"],), generator=generator)
         take_plain_step(task, model, optimizer, task.train.batch(indices))
 
 
-def make_send_pair(tiny: bool) -> Pair:
-    """Create the workloads for a bare ``lerp_`` and a push-sum send of the same size, both in shared memory."""
-    repeats = 10 if tiny else 2000
+def measure_send(pairs: int) -> BenchmarkResult:
+    """Measure the throughput of a push-sum send relative to a bare ``lerp_`` of the same size, in shared memory."""
     model = nn.Linear(784, 256, bias=False)
 
     # Build the replicas in private memory first to find the size of the shared block.
@@ -140,8 +117,9 @@ def make_send_pair(tiny: bool) -> Pair:
         transport.put(first, second, 0, 0, rng)
         transport.put(second, first, 0, 1, rng)
 
-    merges = partial(time_single_threaded, lambda: x.lerp_(y, 0.5), repeats)
-    return merges, partial(time_single_threaded, send_both_ways, repeats // 2)
+    merges = partial(time_single_threaded, lambda: x.lerp_(y, 0.5), SENDS)
+    values = ratios(merges, partial(time_single_threaded, send_both_ways, SENDS // 2), pairs)
+    return BenchmarkResult.of("bytes per CPU second: push-sum send / lerp_ of a flat tensor", values, 0.8, ">=")
 
 
 def time_single_threaded(step: Callable[[], object], count: int) -> float:
@@ -149,45 +127,37 @@ def time_single_threaded(step: Callable[[], object], count: int) -> float:
     return run_in_thread(lambda clock: time_steps(lambda _: step(), range(count)))
 
 
-def measure_throughput(model: str, other: str, pairs: int, tiny: bool = False, slow: float = 1.0) -> BenchmarkResult:
+def measure_throughput(model: str, other: str, pairs: int, slow: float = 1.0) -> BenchmarkResult:
     """Measure the throughput of two LayUp processes relative to a baseline.
 
     Args:
         model: "mlp", "cnn" or "gpt".
         other: The baseline: "alone" (LayUp without gossip), "ddp", or "itself" (LayUp without the straggler).
         pairs: Number of paired timings, capped at `MAX_PAIRS`.
-        tiny: Use a minimal workload as a smoke test.
         slow: Slowdown factor of worker 0.
     """
-    time_method = partial(time_training, make_task(model), model, tiny=tiny, slow=slow)
+    time_method = partial(time_training, make_task(model), model, slow=slow)
     if other == "alone":
-        name = f"processes-{model}"
         baseline = "LayUp without gossip"
         time_baseline = partial(time_method, LayUp(2, probability=0.0))
         bound = NO_EXCHANGE_BOUNDS[model]
     elif other == "ddp":
-        name = f"ddp-{model}" if slow == 1 else f"ddp-slow-{slow:g}"
         baseline = "torch DDP on gloo"
         time_baseline = partial(time_method, DDP(2))
         bound = DDP_BOUNDS[model] if slow == 1 else DDP_STRAGGLER_BOUNDS[slow]
     else:
-        name = f"slow-{slow:g}"
         baseline = "LayUp without a straggler"
         time_baseline = partial(time_method, LayUp(2), slow=1.0)
         bound = 0.95 * (1 + 1 / slow) / 2  # 95% of the throughput of two workers that never wait.
 
     values = ratios(time_baseline, partial(time_method, LayUp(2)), min(pairs, MAX_PAIRS))
-    return BenchmarkResult.of(name, f"samples/s, {describe_workers(slow)}: LayUp / {baseline}", values, bound, ">=")
+    return BenchmarkResult.of(f"samples/s, {describe_workers(slow)}: LayUp / {baseline}", values, bound, ">=")
 
 
-def measure_hogwild(pairs: int, tiny: bool = False) -> BenchmarkResult:
+def measure_hogwild(pairs: int) -> BenchmarkResult:
     """Measure the throughput of `Hogwild` relative to the recipe in PyTorch's documentation."""
-    values = ratios(*make_hogwild_pair(make_task("mlp"), "mlp", tiny), min(pairs, MAX_PAIRS))
+    task = make_task("mlp")
+    ours = partial(time_training, task, "mlp", Hogwild(2))
+    values = ratios(partial(time_hogwild_recipe, task), ours, min(pairs, MAX_PAIRS))
     description = "samples/s, 2 processes, MLP: Hogwild / PyTorch's recipe"
-    return BenchmarkResult.of("hogwild-recipe", description, values, 1.1, ">=")
-
-
-def measure_send(pairs: int, tiny: bool = False) -> BenchmarkResult:
-    """Measure the throughput of a push-sum send relative to a bare ``lerp_`` of the same size."""
-    values = ratios(*make_send_pair(tiny), pairs)
-    return BenchmarkResult.of("put", "bytes per CPU second: push-sum send / lerp_ of a flat tensor", values, 0.8, ">=")
+    return BenchmarkResult.of(description, values, 1.1, ">=")

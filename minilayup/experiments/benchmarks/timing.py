@@ -10,13 +10,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from operator import truediv
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import torch
 from torch import nn
 
 from ... import rules
-from ...errors import choose
 from ...methods import Method
 from ...models import cnn, gpt, mlp
 from ...runtime.run import Run
@@ -32,6 +31,7 @@ from ...trainer.train import train
 LR = 0.01
 BATCH_SIZES = {"mlp": 64, "cnn": 64, "gpt": 8}
 
+Direction = Literal["<=", ">="]
 T = TypeVar("T")
 Timed = Callable[[], float]  # Runs a workload and returns its duration in seconds.
 
@@ -41,7 +41,6 @@ class BenchmarkResult:
     """The result of one benchmark, with the bound that it should meet.
 
     Attributes:
-        name: Benchmark name, as matched by ``minilayup bench --only``.
         what: Description of the measured quantity.
         median: Median of the measurements, which are usually ratios of paired timings.
         spread: Interquartile range of the measurements.
@@ -49,12 +48,11 @@ class BenchmarkResult:
         direction: "<=" for an upper bound or ">=" for a lower bound.
     """
 
-    name: str
     what: str
     median: float
     spread: float
     bound: float
-    direction: str
+    direction: Direction
 
     @property
     def met(self) -> bool | None:
@@ -64,18 +62,16 @@ class BenchmarkResult:
         return self.median <= self.bound if self.direction == "<=" else self.median >= self.bound
 
     @classmethod
-    def of(cls, name: str, what: str, values: list[float], bound: float, direction: str = "<=") -> BenchmarkResult:
+    def of(cls, what: str, values: list[float], bound: float, direction: Direction = "<=") -> BenchmarkResult:
         """Summarize measurements by their median and interquartile range."""
-        choose("direction", direction, ("<=", ">="))
         if len(values) == 1:
             values = values * 2  # `quantiles` needs at least two values.
         low, median, high = statistics.quantiles(values, n=4, method="inclusive")
-        return cls(name, what, median=median, spread=high - low, bound=bound, direction=direction)
+        return cls(what, median=median, spread=high - low, bound=bound, direction=direction)
 
-    @classmethod
-    def missing(cls, name: str, reason: str) -> BenchmarkResult:
-        """Create the result of a benchmark that cannot run on this machine."""
-        return cls(name, f"not measured: {reason}", median=math.nan, spread=math.nan, bound=math.nan, direction=">=")
+
+class Unavailable(RuntimeError):
+    """The error raised when a benchmark cannot run on this machine."""
 
 
 def alternate(workloads: Sequence[Callable[[], T]], rounds: int) -> list[list[T]]:
@@ -144,20 +140,19 @@ def describe_workers(slow: float) -> str:
 
 def make_image_task(model: Callable[[], nn.Module], samples: int, test_samples: int, side: int = 28) -> Task:
     """Create a task with random images of ``side`` × ``side`` pixels. The first samples are also the test set."""
-    generator = torch.Generator().manual_seed(0)
-    images = torch.randn(samples, 1, side, side, generator=generator)
-    labels = torch.randint(10, (samples,), generator=generator)
+    torch.manual_seed(0)
+    images = torch.randn(samples, 1, side, side)
+    labels = torch.randint(10, (samples,))
     return Task(model, (images, labels), (images[:test_samples], labels[:test_samples]), classification_loss)
 
 
 def make_task(model: str, width: int = 256) -> Task:
     """Create a task with random data for "mlp" (3 hidden layers), "cnn" or "gpt" (64 tokens per sample)."""
+    if model != "gpt":
+        return make_image_task(partial(mlp, width) if model == "mlp" else cnn, samples=1024, test_samples=1024)
     torch.manual_seed(0)
-    if model == "gpt":
-        tokens = (torch.randint(256, (256, 65)),)
-        return Task(gpt, tokens, tokens, language_model_loss)
-    samples = torch.randn(1024, 1, 28, 28), torch.randint(10, (1024,))
-    return Task(partial(mlp, width) if model == "mlp" else cnn, samples, samples, classification_loss)
+    tokens = (torch.randint(256, (256, 65)),)
+    return Task(gpt, tokens, tokens, language_model_loss)
 
 
 def make_run(task: Task, method: Method, samples: int, rows: int, clock: Clock, trace: bool = False) -> Run:

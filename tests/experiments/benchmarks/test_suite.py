@@ -9,6 +9,7 @@ import torch
 from minilayup.errors import ArgumentError
 from minilayup.experiments.benchmarks import suite
 from minilayup.experiments.benchmarks.timing import BenchmarkResult
+from tests.experiments.benchmarks.tiny import shrink_benchmarks
 
 QUICK = {"step-mlp", "layup-mlp", "gradient-memory", "put", "trace", "virtual-rate", "virtual-scale", "cost-one-mlp"}
 
@@ -49,22 +50,22 @@ def test_every_benchmark_group_is_represented():
 @pytest.mark.parametrize(
     "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in REPRESENTATIVES]
 )
-def test_benchmark_runs_and_is_reported(name):
+def test_benchmark_runs_and_is_reported(name, monkeypatch):
+    shrink_benchmarks(monkeypatch)
     threads = torch.get_num_threads()
-    result = suite.BENCHMARKS[name](1, tiny=True)
-    assert result.name == name
+    result = suite.BENCHMARKS[name](1)
     assert math.isfinite(result.median)
     assert result.median > 0
     assert result.spread == 0
     assert torch.get_num_threads() == threads
 
-    results = [result, BenchmarkResult.of("second", "a / b", [2.0], 1.0)]
+    results = {name: result, "second": BenchmarkResult.of("a / b", [2.0], 1.0)}
     table = suite.main_table(results)
-    for row in results:
-        assert row.name in table
+    for key, row in results.items():
+        assert key in table
         assert row.what in table
     stored = json.loads(suite.as_json(results))
-    assert [row["median"] for row in stored["figures"]] == [result.median, 2.0]
+    assert [(row["name"], row["median"]) for row in stored["figures"]] == [(name, result.median), ("second", 2.0)]
     assert "cores" in stored["machine"]
 
 
@@ -80,53 +81,52 @@ def test_benchmark_runs_and_is_reported(name):
     ],
 )
 def test_bound_is_checked_in_its_direction(median, direction, met):
-    result = BenchmarkResult("f", "a / b", median=median, spread=0.0, bound=1.0, direction=direction)
+    result = BenchmarkResult("a / b", median=median, spread=0.0, bound=1.0, direction=direction)
     assert result.met is met
-    assert ("yes" if met else "NO") in suite.main_table([result])
-    assert json.loads(suite.as_json([result]))["figures"][0]["met"] is met
+    assert ("yes" if met else "NO") in suite.main_table({"f": result})
+    assert json.loads(suite.as_json({"f": result}))["figures"][0]["met"] is met
 
 
 def test_unavailable_benchmark_reports_the_reason(monkeypatch):
     monkeypatch.setenv("PATH", "")  # Hide the tools that create the network.
-    results = suite.run_all(pairs=1, only="hosts", tiny=True)
+    results = suite.run_all(pairs=1, only="hosts")
     assert "hosts            not measured: setpriv was not found" in suite.main_table(results)
     assert json.loads(suite.as_json(results))["figures"][0]["median"] is None
 
 
 def test_operation_counts_are_skipped_without_a_gpu(monkeypatch):
     monkeypatch.setattr("minilayup.experiments.benchmarks.operations.gpus", list)
-    assert suite.main_table(suite.run_all(only="cost-ops")).count("not measured: PyTorch finds no usable GPU") == 3
+    assert suite.main_table(suite.run_all(1, "cost-ops")).count("not measured: PyTorch finds no usable GPU") == 3
 
 
 @pytest.fixture
 def count_selected(monkeypatch):
     """Return a function that counts the benchmarks with a prefix that ``only`` selects, without running them."""
-    monkeypatch.setattr(suite, "BENCHMARKS", dict.fromkeys(suite.BENCHMARKS, lambda pairs, tiny: None))
+    monkeypatch.setattr(suite, "BENCHMARKS", dict.fromkeys(suite.BENCHMARKS, lambda pairs: None))
 
     def count(prefix, only):
-        names = []
-        suite.run_all(only=only, progress=names.append)
-        return sum(name.startswith(prefix) for name in names)
+        return sum(name.startswith(prefix) for name in suite.run_all(1, only))
 
     return count
 
 
-@pytest.mark.parametrize(("only", "count"), [(None, 0), ("memory", 0), ("1gb", 4), ("1gb-cpu", 2)])
+@pytest.mark.parametrize(("only", "count"), [("", 0), ("memory", 0), ("1gb", 4), ("1gb-cpu", 2)])
 def test_large_model_runs_only_on_request(only, count, count_selected):
     assert count_selected("1gb", only) == count
 
 
 def test_all_other_benchmarks_run_by_default(count_selected):
-    assert count_selected("", only=None) == len(suite.BENCHMARKS) - 4
+    assert count_selected("", only="") == len(suite.BENCHMARKS) - 4
 
 
 def test_cost_also_selects_the_host_costs(count_selected):
     assert count_selected("host-cost-", only="cost") == 4
 
 
-def test_run_all_filters_by_name_and_validates_arguments():
-    assert [result.name for result in suite.run_all(pairs=1, only="step-m", tiny=True)] == ["step-mlp"]
+def test_run_all_filters_by_name_and_validates_arguments(monkeypatch):
+    shrink_benchmarks(monkeypatch)
+    assert list(suite.run_all(pairs=1, only="step-m")) == ["step-mlp"]
     with pytest.raises(ArgumentError, match="import"):
         suite.run_all(pairs=1, only="imprt")
     with pytest.raises(ArgumentError, match="pairs"):
-        suite.run_all(pairs=0)
+        suite.run_all(pairs=0, only="")

@@ -2,17 +2,12 @@
 
 import itertools
 
-import pytest
-
-from minilayup.errors import ArgumentError
 from minilayup.experiments.benchmarks.timing import BenchmarkResult, alternate, ratios
 
 
 def test_result_has_median_and_interquartile_range():
-    result = BenchmarkResult.of("f", "a / b", [5.0, 1.0, 2.0, 4.0, 3.0], 1.0)
+    result = BenchmarkResult.of("a / b", [5.0, 1.0, 2.0, 4.0, 3.0], 1.0)
     assert (result.median, result.spread) == (3.0, 2.0)
-    with pytest.raises(ArgumentError, match="direction"):
-        BenchmarkResult.of("f", "a / b", [1.0], 1.0, "<")
 
 
 def test_ratios_warms_up_and_alternates_order():

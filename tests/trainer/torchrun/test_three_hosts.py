@@ -165,7 +165,8 @@ def test_synchronous_method_stops_and_names_the_lost_host(network, method, fault
 
 
 @pytest.mark.exhaustive
-def test_multinode_benchmark_runs():
-    benchmark = multinode.measure_multinode(1, tiny=True)
+def test_multinode_benchmark_runs(monkeypatch):
+    monkeypatch.setattr(multinode, "BATCHES", (9, 9))
+    benchmark = multinode.measure_multinode(1)
     assert benchmark.met is not None
     assert benchmark.median > 0
