@@ -17,16 +17,17 @@ from torch import Tensor, nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
-from ..errors import ArgumentError, DataError, check_type, choose, positive_int, warn
+from ..errors import ArgumentError, check_type, choose, positive_int, warn
 from ..optimizers import resolve_optimizer
 from ..rules import Rule, Schedule
-from ..schedules import get_multiplier, resolve_schedule
+from ..schedules import get_multiplier
 from ..weights.gradients import GradientTransform, resolve_max_norm
 from ..weights.hooks import Gradients, Grads
-from ..weights.memory import Memory, is_compatible
+from ..weights.memory import Memory
 from ..weights.model_checks import check_model
 from ..weights.replica import Replica, trainable
 from .bindings import InPlaceReplica, ParameterBindings, ParameterState, copy_optimizer_state
+from .context import OPEN_CONTEXTS, Context
 from .forward_hooks import ForwardHooks
 from .grad_scaler import GradScalerAdapter
 from .guards import Guards
@@ -35,7 +36,7 @@ from .pass_through import PassThroughGuard
 from .torch_optimizers import TorchOptimizers
 
 
-class layerwise:
+class layerwise(Context):
     """A context manager that runs the optimizer inside the backward pass of a single-threaded training loop.
 
     Example::
@@ -93,8 +94,6 @@ class layerwise:
         ArgumentError: If the model cannot be trained layer by layer or is already inside another context.
     """
 
-    _UPDATES: tuple[str, ...] = ("layer", "block")
-
     def __init__(
         self,
         model: nn.Module,
@@ -115,26 +114,21 @@ class layerwise:
         check_type("model", model, nn.Module, "an nn.Module")
         if schedule is not None and batch_size is None:
             raise ArgumentError("schedule= needs the number of samples per optimizer step. Pass batch_size= as well.")
-        self.schedule = resolve_schedule(schedule)
-        self._update = choose("update", update, self._UPDATES)
-
-        self._model = model
+        self._update = choose("update", update, ("layer", "block"))
         self._layers = layers
         self._batch_size = positive_int("batch_size", 1 if batch_size is None else batch_size)
         self._micro_batches = positive_int("micro_batches", micro_batches)
-        self.rule = self._create_rule(rule, optimizer, scheduler, total_steps).for_sparse(_find_sparse(model))
+        rule = self._create_rule(model, rule, optimizer, scheduler, total_steps)
+        super().__init__(model, rule.for_sparse(_find_sparse(model)), schedule)
         self._loss_scale = _adapt_scaler(scaler, model)
         _check_clipping(max_grad_norm, max_layer_grad_norm, update)
         self._transform = GradientTransform(self._loss_scale, max_grad_norm, max_layer_grad_norm, cache(warn))
         self._checks = LoopChecks(model, self.optimizers, micro_batches, max_grad_norm, self._loss_scale is not None)
 
-        self.steps = 0
-        self._rule_memory = Memory()
         self._lr: float | None = None  # The current step's learning rate, or None before that step's first update.
         self._previous_lr: float | None = None
         self._awaited: set[Optimizer] = set()  # Their next step() belongs to the step that was counted last.
         self._micro_batch = 0  # Index within the current step.
-        self._was_entered = False
         self._has_used_backward = False
         self._is_in_backward = False
         self._has_seen_forward = False  # Since the last backward pass. A compiled function hides the forward pass.
@@ -142,9 +136,11 @@ class layerwise:
         self._pass_through = PassThroughGuard(_find_owner)
         self._previous_states: dict[str, ParameterState] = {}  # Optimizer state from before `_rebuild`, by name.
 
-    def _create_rule(self, rule: Any, optimizer: Any, scheduler: Any, total_steps: int | None) -> Rule:
+    def _create_rule(
+        self, model: nn.Module, rule: Any, optimizer: Any, scheduler: Any, total_steps: int | None
+    ) -> Rule:
         """Check that the model and the optimizer can be updated layer by layer, and return the optimizer."""
-        check_model(self._model)
+        check_model(model)
         if total_steps is not None:
             positive_int("total_steps", total_steps)
             if scheduler is None:
@@ -153,7 +149,7 @@ class layerwise:
             rule, optimizer = None, rule
         if rule is not None or optimizer is None or isinstance(optimizer, Rule):
             return resolve_optimizer(
-                self._model,
+                model,
                 rule=rule,
                 optimizer=optimizer,
                 scheduler=scheduler,
@@ -161,37 +157,15 @@ class layerwise:
                 total_steps=total_steps,
             )
 
-        optimizers = TorchOptimizers(self._model, optimizer, scheduler, total_steps)
+        optimizers = TorchOptimizers(model, optimizer, scheduler, total_steps)
         if self._update == "layer" and optimizers.has_step_hooks:
             warn("The optimizer's step hooks run once per layer. To run them once per step, pass update='block'.")
         return optimizers
 
-    @property
-    def optimizers(self) -> list[Optimizer]:
-        """The ``torch.optim`` optimizers that ``optimizer=`` has passed or created."""
-        return self.rule.optimizers if isinstance(self.rule, TorchOptimizers) else []
-
-    def __enter__(self) -> layerwise:
-        if self._was_entered:
-            raise ArgumentError(f"This lu.{type(self).__name__} context has already been used. Create a new one.")
-        parameters = set(self._model.parameters())
-        if not all(parameters.isdisjoint(context._parameters) for context in _OPEN_CONTEXTS):
-            raise ArgumentError(
-                "The model is already being trained. Exit the other lu.layerwise or lu.layup context first."
-            )
-        self._was_entered = True
-
-        with ExitStack() as stack:
-            self._start(until=stack)
-            _OPEN_CONTEXTS.append(self)
-            stack.callback(_OPEN_CONTEXTS.remove, self)
-            self._hooks = stack.pop_all()
-        return self
-
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
-        self._hooks.close()
+        super().__exit__(kind, error, where)
         if error is None:
             self._checks.check_skipped_steps()
             if self._micro_batch:
@@ -202,13 +176,7 @@ class layerwise:
 
         Call this between steps, and save the model's weights separately.
         """
-        buffers = [
-            buffer.clone() if isinstance(buffer, Tensor) else list(buffer) for buffer in self._rule_memory.buffers
-        ]
-        state: dict[str, Any] = {"rule": buffers, "steps": self.steps}
-        if isinstance(self.rule, TorchOptimizers):
-            state["layout"] = self.rule.get_layout()
-            state["optimizers"] = self.rule.copy_states()
+        state = super().state_dict()
         if self._loss_scale is not None:
             state["scaler"] = self._loss_scale.scaler.state_dict()
         return state
@@ -219,21 +187,9 @@ class layerwise:
         Raises:
             DataError: If the state belongs to a different model or optimizer.
         """
-        buffers = self._rule_memory.buffers
-        layout = self.rule.get_layout() if isinstance(self.rule, TorchOptimizers) else None
-        buffers_match = len(state["rule"]) == len(buffers) and all(map(is_compatible, buffers, state["rule"]))
-        if not buffers_match or state.get("layout") != layout:
-            raise DataError(
-                "The state dict belongs to a different model or optimizer. "
-                "Use the model, optimizer and scheduler= it was saved with."
-            )
-
-        if isinstance(self.rule, TorchOptimizers):
-            self.rule.load_states(state["optimizers"])
+        super().load_state_dict(state)
         if self._loss_scale is not None and "scaler" in state:
             self._loss_scale.scaler.load_state_dict(state["scaler"])
-        self._rule_memory.load(state["rule"])
-        self.steps = state["steps"]
 
     # Replica and hooks
 
@@ -383,7 +339,7 @@ class layerwise:
 
     def _on_pass_through(self) -> None:
         """Suspend updates while a backward pass for another `layerwise` context runs through this model."""
-        if self in _OPEN_CONTEXTS and not self._pass_through.is_active:  # A graph may outlive the context.
+        if self in OPEN_CONTEXTS and not self._pass_through.is_active:  # A graph may outlive the context.
             self._on_backward_start()
             self._pass_through.stash_grads(self._parameters)
             self._gradients.accumulating = True
@@ -545,5 +501,4 @@ def _find_owner(parameter: Tensor) -> layerwise | None:
     return None
 
 
-_OPEN_CONTEXTS: list[layerwise] = []  # Other threads may change it during an iteration, which a set forbids.
 _GUARDS = Guards(lambda parameter: getattr(_find_owner(parameter), "_checks", None))

@@ -16,36 +16,40 @@ from torch import nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
-from ..errors import ArgumentError, check_type, number, positive_int
-from ..gossip import make_worker_rng
-from ..methods.layup import LayUp
+from ..errors import ArgumentError, check_type, choose, number, positive_int
 from ..optimizers.schedulers import Scheduled
-from ..rules import Rule, Schedule
+from ..rules import Schedule
 from ..runtime.comm.transport import warn_about_skipped_sends
-from ..runtime.gpu.streams import select_device, wait_for
+from ..runtime.gpu.streams import select_device
 from ..runtime.network.named_weights import name_weights
-from ..weights.flattening import disable_flattening
-from ..weights.hooks import Grads
 from ..weights.model_checks import reject_mps
-from ..weights.replica import Replica, device_of, trainable
-from .bindings import HOW_TO_CHANGE
-from .layerwise import _OPEN_CONTEXTS, layerwise
+from ..weights.replica import device_of, trainable
+from .context import OPEN_CONTEXTS
 from .loop_checks import observe_ddp
 from .shared_epoch import SharedEpoch
-from .step_mode import StepMode, reject_options, wrap_optimizers
 
 _SEEDS = itertools.count()  # With one seed for all contexts, every epoch would draw the same peers.
 
 
-class layup(layerwise):
+def _forward(name: str, doc: str) -> Any:
+    """Return a property of `layup` that reads and writes an attribute of the context that it holds."""
+    return property(
+        lambda self: getattr(self._context, name), lambda self, value: setattr(self._context, name, value), doc=doc
+    )
+
+
+class layup:
     """A context manager in which the ranks of a training loop gossip, in place of ``DistributedDataParallel``.
+
+    To port a DDP script, remove the wrapper, put each epoch into a context, and take the batches from `enumerate`.
 
     Example::
 
         for epoch in range(epochs):
             sampler.set_epoch(epoch)
             with lu.layup(model, optimizer) as context:
-                for index, (x, y) in context.enumerate(loader, on_step=scheduler.step):
+                for index, batch in context.enumerate(loader, on_step=scheduler.step):
+                    x, y = batch  # The loop's body is the same as with DDP, except that it steps no scheduler.
                     optimizer.zero_grad()
                     F.cross_entropy(model(x), y).backward()
                     optimizer.step()
@@ -108,7 +112,10 @@ class layup(layerwise):
         WorkerLost: If a rank fails to join, or this rank misses the heartbeat timeout.
     """
 
-    _UPDATES = ("layer", "block", "step")
+    steps = _forward("steps", "The number of optimizer steps that this rank has completed.")
+    optimizers = _forward("optimizers", "The ``torch.optim`` optimizers that ``optimizer=`` has passed or created.")
+    rule = _forward("rule", "The optimizer, as a `Rule`.")
+    schedule = _forward("schedule", "The function that ``schedule=`` has passed, or else a constant one.")
 
     def __init__(
         self,
@@ -132,8 +139,12 @@ class layup(layerwise):
         max_layer_grad_norm: float | None = None,
         scaler: GradScaler | None = None,
     ) -> None:
-        from ..runtime.network.handshake import WEIGHT_ORDER  # Both are deferred because they load ZeroMQ.
+        # These imports are deferred because they load ZeroMQ.
+        from ..runtime.network.handshake import WEIGHT_ORDER
+        from .backward_context import BackwardContext
         from .peer_group import PeerGroup
+        from .state_gossip import StateGossip
+        from .step_context import StepContext
 
         options: dict[str, Any] = {  # The options of the modes that update inside backward().
             "schedule": schedule,
@@ -146,45 +157,52 @@ class layup(layerwise):
             "scaler": scaler,
         }
         options = {name: value for name, value in options.items() if value is not None}
+        if rule is not None and optimizer is not None:
+            raise ArgumentError("rule= and optimizer= both set the optimizer. Pass only one.")
+        optimizer = rule if optimizer is None else optimizer
         if update is None:
-            given = rule if optimizer is None else optimizer
-            items = given if isinstance(given, (list, tuple)) else [given]
+            items = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
             update = "step" if not options and all(isinstance(item, Optimizer) for item in items) else "layer"
-        if update == "step":
-            reject_options(options)
         _reject_sharded_model(model)
-        super().__init__(model, rule, layers=layers, optimizer=optimizer, update=update, **options)
         reject_mps(device_of(model), "lu.layup, which merges layers in a second thread")
-        self._group = PeerGroup()
+
+        self._model = model
+        self._silence = number("silence", silence, 0, open_low=True)
+        self._average = average
+        seed = next(_SEEDS) if seed is None else positive_int("seed", seed, at_least=0)
+        self._group = PeerGroup(exchange, probability, seed)
         self.rank = self._group.rank
         self.ranks = self._group.world_size
-        self._method = LayUp(self.ranks, exchange=exchange, probability=probability)
-        self._silence = number("silence", silence, 0, open_low=True)
-        self._seed = next(_SEEDS) if seed is None else positive_int("seed", seed, at_least=0)
-        self._rng = make_worker_rng(self.rank, self._seed)
-        self._average = average
-        self._has_resumed = False
+        self._state = StateGossip(model, self._group)
         self._epoch: SharedEpoch | None = None
         self._position = 0
+        self._until_exit = ExitStack()
+
+        self._context: StepContext | BackwardContext
+        layout = {}
+        if choose("update", update, ("layer", "block", "step")) == "step":
+            self._context = StepContext(model, self._group, self._state, optimizer, layers, **options)
+        else:
+            options |= {"optimizer": optimizer, "layers": layers, "update": update}
+            self._context = BackwardContext(model, self._group, self._state, **options)
+            names = {tensor: name for name, tensor in name_weights(model).items()}
+            order = [[names[parameter] for parameter in parameters] for *_, parameters in trainable(model, layers)]
+            layout = {"set of trainable layers": sorted(map(sorted, order)), WEIGHT_ORDER: order}
         self._shared_settings = {
-            "method": self._method,
+            "method": self._group.method,
             # Ranks may train for different numbers of steps, so their schedulers may differ.
             "optimizer": self.rule.rule if isinstance(self.rule, Scheduled) else self.rule,
             "average=": bool(average),
             "update=": update,
             "max_grad_norm=": max_grad_norm,
             "max_layer_grad_norm=": max_layer_grad_norm,
+            **layout,
         }
-        if update != "step":
-            names = {tensor: name for name, tensor in name_weights(model).items()}
-            order = [[names[parameter] for parameter in parameters] for *_, parameters in trainable(model, layers)]
-            self._shared_settings |= {"set of trainable layers": sorted(map(sorted, order)), WEIGHT_ORDER: order}
-        self._checks.other_mode = "update='step', or "
 
     @property
     def global_steps(self) -> int:
         """The sum of ``steps`` over all ranks. Reading it never waits, so other ranks' latest steps may be missing."""
-        return self.steps + sum(self._group.peer_steps)
+        return self._context.steps + sum(self._group.peer_steps)
 
     @property
     def position(self) -> int:
@@ -225,12 +243,12 @@ class layup(layerwise):
         Raises:
             ArgumentError: If the context is not open, the loader has no length, or the model runs collectives.
         """
-        if self not in _OPEN_CONTEXTS:
+        if self._context not in OPEN_CONTEXTS:
             raise ArgumentError("context.enumerate needs an open context. Call it inside 'with lu.layup(...)'.")
         if self._epoch is not None:
             self._epoch.advance(self._epoch.trained_position)
         elif self.ranks > 1:
-            observe_ddp(torch.compiler.disable(self._reject_collectives), self._hooks)
+            observe_ddp(torch.compiler.disable(self._reject_collectives), self._until_exit)
         for module in self._model.modules():
             if self.ranks > 1 and isinstance(module, nn.SyncBatchNorm):
                 self._reject_collectives(module)
@@ -247,17 +265,12 @@ class layup(layerwise):
             )
 
     def __enter__(self) -> layup:
-        from .state_gossip import StateGossip  # Deferred because it loads ZeroMQ.
-
         select_device(device_of(self._model))
         self._group.connect(self._silence)
         try:
             self._group.synchronize(self._model, self._shared_settings)
-            self._state = StateGossip(self._model, self._group)
-            for optimizer in self.optimizers:
-                self._state.add(optimizer)
-            self._state.combine(average=False)  # Master weights may be copies of the weights that were just replaced.
-            super().__enter__()
+            self._state.start(self.optimizers)
+            self._context.__enter__()
         except BaseException as error:
             self._group.mesh.close_with_error(error)
             raise
@@ -266,7 +279,7 @@ class layup(layerwise):
         except BaseException as error:
             layup.__exit__(self, type(error), error, None)
             raise
-        self._peer = self._choose_peer()
+        self._group.seek(0)
         return self
 
     def __exit__(
@@ -274,124 +287,45 @@ class layup(layerwise):
     ) -> None:
         try:
             if error is None:
-                self._finish()
+                self._context.finish(self._wait_for_merges, self._average)
             else:
                 self._group.mesh.close_with_error(error)
         finally:
             self._position = self.position
             self._epoch = None
             self._group.mesh.close()
-            super().__exit__(kind, error, where)
+            self._state.release()
+            self._until_exit.close()
+            self._context.__exit__(kind, error, where)
         if error is None:
             transport = self._group.transport
             warn_about_skipped_sends(sum(transport.sent + transport.skipped), sum(transport.sent))
 
-    def _finish_epoch(self) -> None:
-        """Call ``on_step`` up to the same step on all ranks, which may have left their loops at different ones."""
+    def _wait_for_merges(self) -> None:
+        """Wait for the last merges, and call ``on_step`` up to the latest step at which any rank has left its loop."""
+        self._state.flush()
+        self._group.transport.finish()
         positions = self._group.mesh.all_gather(0 if self._epoch is None else self._epoch.trained_position)
         if self._epoch is not None:
             self._epoch.advance(max(positions.values()))
 
-    def _finish(self) -> None:
-        """Wait for the last merges, and write the final weights into the model."""
-        if self._update != "step":
-            self._bindings.rebind()
-        self._state.flush()
-        self._group.transport.finish()
-        self._finish_epoch()
-        if self._update == "step":
-            return self._step_mode.finish(self._average)
-        self._state.adopt()
-        if self._average:
-            self._group.average(self._replica.layers)
-        self._bindings.update_converted()
-        if self._average:
-            self._group.combine_model(self._model)
-            self._state.combine(average=True)
-        is_finite = all(flat.isfinite().all() for flat in self._replica.flats)
-        self._group.check_divergence(self.ranks > 1 and not self._last_gradient.isnan(), is_finite)
+    def state_dict(self) -> dict[str, Any]:
+        """Return the step count and a copy of the state of the optimizer, ``scheduler`` and ``scaler``.
+
+        Call this between steps, and save the model's weights separately.
+        """
+        return self._context.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`, and continue this rank's sequence of peers from that step."""
-        super().load_state_dict(state)
-        self._has_resumed = True
-        self._rng = make_worker_rng(self.rank, self._seed)
-        for _ in range(self.steps + 1):
-            self._peer = self._choose_peer()
+        """Restore the result of `state_dict`, and continue this rank's sequence of peers from that step.
 
-    def _create_rule(self, rule: Any, optimizer: Any, scheduler: Any, total_steps: int | None) -> Rule:
-        if self._update != "step":
-            return super()._create_rule(rule, optimizer, scheduler, total_steps)
-        return wrap_optimizers(self._model, rule, optimizer)
+        Call this inside the context.
 
-    def _start(self, until: ExitStack) -> None:
-        exchange = self._method.exchange_rule()
-        until.callback(self._state.release)
-        if self._update == "step":
-            self._parameters = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
-            self._step_mode = StepMode(self._model, self.optimizers, self._group, self._state, self._count_step)
-            until.callback(delattr, self, "_step_mode")
-            self._step_mode.start(exchange, self._layers, until)
-        else:
-            for name, parameter in self._model.named_parameters():
-                if self.ranks > 1 and parameter.requires_grad and parameter.isinf().any():
-                    raise ArgumentError(
-                        f"Parameter '{name}' has infinite values, which a merge with update='{self._update}' would "
-                        "turn into NaN. Use update='step', or a mask of -1e9."
-                    )
-            self._last_gradient = torch.zeros(())  # The sum of one of the latest step's gradients.
-            super()._start(until)
-            self._group.attach(self._replica, exchange, until)
-            until.callback(disable_flattening(self._model))
-
-    def _create_replica(self, device: torch.device, constant: set[str]) -> Replica:
-        writers = self._group.WRITERS
-        return Replica(self._model, self.rank, writers, layers=self._layers, device=device, constant=constant)
-
-    def _rebuild(self, mismatch: str) -> None:
-        raise ArgumentError(f"{mismatch} Inside lu.layup, all ranks must keep the same layers. {HOW_TO_CHANGE}")
-
-    def _on_forward_start(self) -> None:
-        super()._on_forward_start()
-        self._wait_for_sends()
-
-    def _wait_for_sends(self) -> None:
-        # On a GPU, the previous step's sends must finish reading the layers before this step updates them.
-        wait_for(self._group.transport.side_streams.of(self.rank), self._replica.device)
-
-    def _update_layers(self, grads: dict[int, Grads]) -> None:
-        if not self._has_seen_forward and self._lr is None:
-            self._wait_for_sends()
-        if self._lr is None:  # A NaN in the loss reaches the step's first gradient.
-            first = next((grad for layer in grads.values() for grad in layer if grad is not None), self._last_gradient)
-            self._last_gradient = first.detach().sum()
-        super()._update_layers(grads)
-        if self._peer is not None:
-            with torch.no_grad():
-                for index in grads:
-                    self._group.transport.send(self._peer, index, writer=0)
-
-    def _count_step(self) -> int | None:
-        """Count a step that the loop has made itself, and return its peer."""
-        peer = self._peer
-        self._on_step_end()
-        # If the ranks load their weights inside the context, a peer's copy lacks them until its first step.
-        if self._has_resumed and peer is not None and not self._group.peer_steps[peer]:
-            return None
-        return peer
-
-    def _on_step_end(self) -> None:
-        super()._on_step_end()
-        if self._update != "step":
-            self._state.publish(self._peer)
-            self._state.adopt()
-        self._group.mesh.check()
-        self._group.announce_steps(self.steps)
-        self._peer = self._choose_peer()
-
-    def _choose_peer(self) -> int | None:
-        """Return the rank that receives the next step's layers, or None if that step sends nothing."""
-        return self._method.choose_or_skip(self._group.mesh.live_peers, self._rng)
+        Raises:
+            DataError: If the state belongs to a different model or optimizer.
+        """
+        self._context.load_state_dict(state)
+        self._group.seek(self.steps)
 
 
 def _reject_sharded_model(model: nn.Module) -> None:

@@ -1,4 +1,4 @@
-"""The communication behind `minilayup.layup`: connecting the ranks, sending layers and averaging the final replicas."""
+"""The communication behind `minilayup.layup`: connecting the ranks, drawing peers and averaging the final replicas."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from torch.distributed.constants import default_pg_timeout
 
 from ..core.batches import to_device
 from ..errors import ArgumentError, Diverged
-from ..gossip import Exchange
+from ..gossip import make_worker_rng
 from ..host.process_state import LOOPBACK
+from ..methods.layup import LayUp
 from ..methods.serialization import serialize
 from ..runtime.gpu.streams import SideStreams, synchronize
 from ..runtime.network.counter import SharedCounters
@@ -45,9 +46,16 @@ class PeerGroup:
     The ranks are those of the default process group, or else those of torchrun's environment variables. A process with
     neither is the only rank.
 
+    Args:
+        exchange: Name of the exchange rule.
+        probability: Probability that a step has a peer.
+        seed: Seed for peer selection.
+
     Attributes:
         rank: This process's rank.
         world_size: Number of ranks.
+        method: The settings of the gossip, on which all ranks must agree.
+        peer: The rank that receives the current step's layers, or None if it sends nothing. Available after `seek`.
         peer_steps: The number of steps that each other rank has last announced. This rank's entry is 0.
         mesh: The connections, available after `connect`.
         counters: The counters that all ranks share, available after `connect`.
@@ -62,7 +70,7 @@ class PeerGroup:
     mesh: Mesh
     transport: MeshTransport
 
-    def __init__(self) -> None:
+    def __init__(self, exchange: str, probability: float, seed: int) -> None:
         self._environment = Ranks(rank=0, ranks=1, local=0, here=1, address=LOOPBACK, port=0)
         if dist.is_initialized():
             self._environment = Ranks.from_group()
@@ -77,6 +85,8 @@ class PeerGroup:
         self.rank = self._environment.rank
         self.world_size = self._environment.ranks
         self.peer_steps = [0] * self.world_size
+        self.method = LayUp(self.world_size, exchange=exchange, probability=probability)
+        self._seed = seed
 
     def connect(self, silence: float) -> None:
         """Connect to all other ranks, with a heartbeat timeout of ``silence`` seconds."""
@@ -91,10 +101,21 @@ class PeerGroup:
         self.mesh.on[FrameType.PROGRESS] = self._on_progress
         self.counters = SharedCounters(self.mesh)
 
-    def announce_steps(self, steps: int) -> None:
-        """Send this rank's step count to all other ranks, and any claims that are due, without blocking."""
+    def seek(self, steps: int) -> None:
+        """Continue this rank's sequence of peers after a number of steps."""
+        self._rng = make_worker_rng(self.rank, self._seed)
+        for _ in range(steps + 1):
+            self._draw_peer()
+
+    def end_step(self, steps: int) -> None:
+        """Send this rank's step count and any claims that are due, without blocking, and draw the next peer."""
+        self.mesh.check()
         self.counters.claim_ahead()
         self.mesh.send_all(Frame(FrameType.PROGRESS, steps))
+        self._draw_peer()
+
+    def _draw_peer(self) -> None:
+        self.peer = self.method.choose_or_skip(self.mesh.live_peers, self._rng)
 
     def _on_progress(self, peer: int, frame: Frame) -> None:
         self.peer_steps[peer] = frame.number
@@ -105,8 +126,9 @@ class PeerGroup:
         descriptions = {name: repr(serialize(value)) for name, value in settings.items()}
         synchronize_ranks(self.mesh, descriptions, model, START_TIMEOUT)
 
-    def attach(self, replica: Replica, exchange: Exchange, until: ExitStack, cls: Any = MeshTransport) -> None:
+    def attach(self, replica: Replica, until: ExitStack, cls: Any = MeshTransport) -> None:
         """Create the transport that sends the layers of ``replica`` and merges into them, until a stack is closed."""
+        exchange = self.method.exchange_rule()
         memory = Memory()
         exchange.begin(len(replica.layers), self.world_size, memory)
         exchange.join(replica, memory)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Container
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -23,29 +23,34 @@ from torch.optim import Optimizer
 from ..host.packing import pack, unpack
 from ..runtime.network.named_weights import name_weights
 from ..runtime.network.sockets import Frame, FrameType
+from .peer_group import PeerGroup
 from .step_transport import has_exploded
 from .torch_optimizers import get_inner_optimizers
-
-if TYPE_CHECKING:
-    from .peer_group import PeerGroup
 
 Key = tuple[str, str]  # A kind of state, such as "Lion.exp_avg", and the name of its parameter.
 
 
 class StateGossip:
-    """Pairwise averaging of optimizer state, on a float32 copy in host memory. All ranks create it before any sends."""
+    """Pairwise averaging of optimizer state, on a float32 copy in host memory. All ranks start it before any sends."""
 
     def __init__(self, model: nn.Module, group: PeerGroup) -> None:
         self._group = group
-        self._names = {tensor: name for name, tensor in name_weights(model).items()}
+        self._model = model
         self._optimizers: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # A later one replaces another.
         self._lock = threading.Lock()
         self._copies: dict[Key, Tensor] = {}  # The state at its latest `publish`, plus all merges since.
         self._merges: dict[Key, Tensor] = {}  # Those that the state has yet to `adopt`.
         self._partner: int | None = None  # The rank whose reply is due.
         self._signed: set[str] = set()  # The kinds of state that have had a negative value.
-        group.mesh.on[FrameType.STATE] = self._on_state
-        group.mesh.on[FrameType.STATE_REPLY] = self._on_reply
+
+    def start(self, optimizers: list[Optimizer]) -> None:
+        """Exchange the state of these optimizers, starting from the lowest rank's. This is a collective."""
+        self._names = {tensor: name for name, tensor in name_weights(self._model).items()}
+        self._group.mesh.on[FrameType.STATE] = self._on_state
+        self._group.mesh.on[FrameType.STATE_REPLY] = self._on_reply
+        for optimizer in optimizers:
+            self.add(optimizer)
+        self.combine(average=False)  # Master weights may be copies of weights that the lowest rank's have replaced.
 
     def add(self, optimizer: Optimizer) -> None:
         """Exchange the state of an optimizer, and of those that it wraps, unless it is one of ``torch.optim``."""

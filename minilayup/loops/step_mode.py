@@ -38,11 +38,11 @@ import math
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack
 from functools import cache
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from weakref import WeakSet
 
 import torch
@@ -52,20 +52,18 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ..data.batches import tensors
 from ..errors import ArgumentError, warn
-from ..gossip import EXCHANGES, Exchange
-from ..rules import Rule
+from ..gossip import EXCHANGES
 from ..runtime.network.named_weights import name_weights
 from ..weights.memory import count_bytes
-from ..weights.model_checks import check_model
 from ..weights.replica import Layer, Replica, trainable
 from .bindings import HOW_TO_CHANGE, find_mismatch
 from .loop_checks import DDP_WRAPPER, OUTSIDE_MODEL, SHARDED_OPTIMIZER, get_parameters, observe_ddp
 from .loop_weights import LoopWeights, compute_norm
-from .torch_optimizers import TorchOptimizers, get_inner_optimizers
-
-if TYPE_CHECKING:
-    from .peer_group import PeerGroup
-    from .state_gossip import StateGossip
+from .peer_group import PeerGroup
+from .private_memory import copy_common_memory
+from .state_gossip import StateGossip
+from .step_transport import StepTransport
+from .torch_optimizers import get_inner_optimizers
 
 BUCKET_BYTES = 1 << 22
 # The largest share of its time that a rank waits for replies. Without them, it would compute the next gradient before
@@ -108,16 +106,13 @@ class StepMode:
         self._previous_step = time.perf_counter()
         self._timeout = 0.0  # Seconds that this step may still wait for replies.
 
-    def start(self, exchange: Exchange, layers: str | list[str], until: ExitStack) -> None:
+    def start(self, layers: str | list[str], until: ExitStack) -> None:
         """Copy the weights and hook the optimizers, until a stack is closed. This is a collective."""
-        from .private_memory import copy_common_memory  # Both are deferred because they load ZeroMQ.
-        from .step_transport import StepTransport
-
         # A model that was an argument of the launcher is one set of tensors for all ranks and the caller.
         copy_common_memory(self._model, self._group.mesh)
 
         # A user's exchange rule may treat each layer differently.
-        size = BUCKET_BYTES if type(exchange) in EXCHANGES.values() else 0
+        size = BUCKET_BYTES if type(self._group.method.exchange_rule()) in EXCHANGES.values() else 0
         buckets = self._divide_parameters(layers, size)
         # The replica moves these aliases into its own memory. The model's parameters stay where they are.
         aliases = nn.ModuleList(nn.ParameterList(p.detach() for p in parameters) for _, parameters in buckets)
@@ -128,7 +123,7 @@ class StepMode:
             bucket.names = [names[parameter] for parameter in parameters]
             bucket.parameters = parameters
 
-        self._group.attach(self._replica, exchange, until, StepTransport)
+        self._group.attach(self._replica, until, StepTransport)
         self._transport = cast(StepTransport, self._group.transport)
         self._buckets: dict[Layer, LoopWeights] = {}
         for bucket in self._replica.layers:
@@ -360,41 +355,3 @@ def unwrap(optimizers: list[Optimizer]) -> Iterator[Optimizer]:
             raise ArgumentError(SHARDED_OPTIMIZER.format(name=type(optimizer.optim).__name__))
         inner = get_inner_optimizers(optimizer)
         yield from unwrap(inner) if inner else [optimizer]
-
-
-def wrap_optimizers(model: nn.Module, rule: Any, optimizer: Any) -> TorchOptimizers:
-    """Check the model, and return the optimizers that the loop steps, which may be of any kind."""
-    check_model(model, is_layerwise=False)
-    if rule is not None and optimizer is not None:
-        raise ArgumentError("rule= and optimizer= both set the optimizer. Pass only one.")
-    given = rule if optimizer is None else optimizer
-    if given is not None and not isinstance(given, Rule):
-        wrapped = TorchOptimizers(model, given, scheduler=None, total_steps=None, is_split=False)
-        if any(set(get_parameters(item)) & set(model.parameters()) for item in wrapped.optimizers):
-            return wrapped
-    raise ArgumentError(
-        "update='step' sends layers when your loop calls optimizer.step(), but the context has no torch.optim "
-        "optimizer with parameters of this model. Pass one, such as torch.optim.SGD(model.parameters())."
-    )
-
-
-# For each option of the other modes, what the loop does instead.
-ALTERNATIVES = {
-    "schedule": "set the learning rate",
-    "batch_size": "set the learning rate",
-    "micro_batches": "call backward() several times before optimizer.step()",
-    "scheduler": "create the scheduler and call its step()",
-    "total_steps": "create the scheduler and call its step()",
-    "max_grad_norm": "call clip_grad_norm_",
-    "max_layer_grad_norm": "call clip_grad_norm_ on each layer's parameters",
-    "scaler": "call scaler.step(optimizer) and scaler.update()",
-}
-
-
-def reject_options(names: Iterable[str]) -> None:
-    """Raise `ArgumentError` for the first of these keys of `ALTERNATIVES`."""
-    for name in names:
-        raise ArgumentError(
-            f"{name}= has no effect with update='step', which leaves the update to your loop. "
-            f"Remove it, and {ALTERNATIVES[name]} as in plain PyTorch."
-        )

@@ -244,3 +244,10 @@ def test_settings_for_accelerate_divide_the_data_and_complete_every_step(straggl
             sample for shard, *_ in lu.launch(train_with_accelerate, 3, straggler, True, False) for sample in shard
         ]
         assert len(set(overlapping)) < 0.9 * len(overlapping)
+
+
+def test_help_begins_with_the_port():
+    diff = re.search(r"```diff\n(.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL)[1]
+    added = {line[1:] for line in list_changes(diff.splitlines()) if line.startswith("+")}
+    assert added
+    assert added <= {line.strip() for line in lu.layup.__doc__.splitlines()[:10]}

@@ -200,3 +200,26 @@ def test_incomplete_environment_is_not_taken_for_a_single_process(name, monkeypa
     monkeypatch.delenv(name)
     with pytest.raises(lu.ArgumentError, match="init_process_group"):
         lu.layup(nn.Linear(2, 2))
+
+
+@pytest.mark.parametrize("update", ["layer", "step"])
+def test_attributes_of_the_held_context_can_be_read_and_assigned(update):
+    model = make_mlp()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with lu.layup(model, optimizer, update=update) as context:
+        assert not isinstance(context, lu.layerwise)
+        assert context.optimizers == context.rule.optimizers == [optimizer]
+        assert context.schedule(100) == 1
+        context.steps = 7
+        compute_loss(model, *make_batches(1)[0]).backward()
+        optimizer.step()
+    assert context.steps == context.global_steps == context.state_dict()["steps"] == 8
+    assert list(context.state_dict()) == ["rule", "steps", "layout", "optimizers"]
+
+
+def test_assigned_schedule_sets_the_rate():
+    model, reference = make_twins()
+    with lu.layup(model, lu.rules.SGD(0.1)) as context:
+        context.schedule = lambda samples: 0.0
+        compute_loss(model, *make_batches(1)[0]).backward()
+    assert_same_weights(model, reference)

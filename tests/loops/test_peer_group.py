@@ -51,7 +51,10 @@ def test_every_step_gossips_and_successive_contexts_draw_other_peers(monkeypatch
         options = {"optimizer": UNIT_RATE, "update": "step", "seed": seed}
         contexts = make_contexts(monkeypatch, make_zeros(3), lambda rank: options)
         map_in_threads(lambda context: context.__enter__(), contexts)
-        peers = [contexts[0]._choose_peer() for _ in range(40)]
+        peers = []
+        for step in range(40):
+            contexts[0]._group.seek(step)
+            peers.append(contexts[0]._group.peer)
         map_in_threads(lambda context: context.__exit__(None, None, None), contexts)
         assert set(peers) == {1, 2}
         return peers

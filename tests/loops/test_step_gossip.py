@@ -281,7 +281,7 @@ def test_concurrent_ranks_lose_no_step(exchange, wait_fraction, monkeypatch):
     with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange, layers="parameter") as contexts:
         if exchange == "push-sum":  # It weights each step by the rank's mass, so only a start at mass 1 is predictable.
             for rank, (model, context) in enumerate(zip(models, contexts)):
-                context._peer = None
+                context._group.peer = None
                 raise_weights(model, context, 30 * rank)
         map_in_threads(run, range(3))
         assert sum(sum(context._group.transport.merges) for context in contexts) > 0
@@ -529,7 +529,7 @@ class Link:
         self._context = contexts[0]
         self._is_open = delay_layers(contexts)
         self._wait = self._context._group.mesh.wait
-        self._context._step_mode._previous_step = 0.0
+        self._context._context._mode._previous_step = 0.0
         monkeypatch.setattr(step_mode, "WAIT_FRACTION", WAIT_FRACTION)
         monkeypatch.setattr(self._context._group.mesh, "wait", self._wait_virtually)
         for module in (step_mode, step_transport):

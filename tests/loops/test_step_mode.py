@@ -15,7 +15,7 @@ from torch.optim.optimizer import _global_optimizer_pre_hooks
 
 import minilayup as lu
 from minilayup.loops.peer_group import PeerGroup
-from minilayup.loops.step_mode import ALTERNATIVES
+from minilayup.loops.step_context import ALTERNATIVES
 from tests.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
 from tests.loops.test_layup import set_rank
 
