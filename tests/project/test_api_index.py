@@ -9,7 +9,7 @@ import minilayup as lu
 from tests.compat.api_snapshot import take_snapshot
 
 TEXT = api_index.PAGE.read_text(encoding="utf-8")
-NAMES = re.findall(r"^\* \[`([\w.]+)`\]", TEXT, flags=re.MULTILINE)
+NAMES = re.findall(r"^[* ] \[`([\w.]+)`\]", TEXT, flags=re.MULTILINE)
 
 
 def test_index_is_current():
