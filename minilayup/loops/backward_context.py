@@ -11,6 +11,7 @@ from torch import nn
 
 from ..errors import ArgumentError
 from ..runtime.gpu.streams import wait_for
+from ..weights.copying import check_untied
 from ..weights.flattening import disable_flattening
 from ..weights.hooks import Grads
 from ..weights.replica import Replica
@@ -63,6 +64,7 @@ class BackwardContext(layerwise):
         until.callback(disable_flattening(self._model))
 
     def _create_replica(self, device: torch.device, constant: set[str]) -> Replica:
+        check_untied(self._model)
         group = self._group
         return Replica(self._model, group.rank, group.WRITERS, layers=self._layers, device=device, constant=constant)
 

@@ -21,6 +21,7 @@ from ..errors import ArgumentError, check_type, choose, positive_int, warn
 from ..optimizers import resolve_optimizer
 from ..rules import Rule, Schedule
 from ..schedules import get_multiplier
+from ..weights.copying import check_untied, find_overlap
 from ..weights.gradients import GradientTransform, resolve_max_norm
 from ..weights.hooks import Gradients, Grads
 from ..weights.memory import Memory
@@ -80,7 +81,8 @@ class layerwise(Context):
         scheduler: Function of ``(optimizer)`` or ``(optimizer, steps)`` that returns a ``torch.optim`` scheduler, which
             the context advances after each step.
         total_steps: The value of ``steps`` for ``scheduler``.
-        update: When to update the layers: "layer" during the backward pass, or "block" at its end.
+        update: When to update the layers: "layer" during the backward pass, or "block" at its end. If two parameters
+            share their memory through ``.data``, the context always updates at the end.
         max_grad_norm: Limit on the L2 norm of all gradients. Requires ``update="block"``. If the norm is not finite,
             the update is skipped, with a warning.
         max_layer_grad_norm: Limit on the L2 norm of each layer's gradients.
@@ -248,7 +250,8 @@ class layerwise(Context):
             names=[layer.name for layer in self._replica.layers],
             computed=None,
             write=lambda index, grads: self._update_layers({index: grads}),
-            update=self._update,
+            # Updating a parameter would also change another one in its memory, which the pass may still have to read.
+            update="block" if find_overlap(self._model.named_parameters()) else self._update,
             write_all=self._update_layers,
         )
 
@@ -256,6 +259,7 @@ class layerwise(Context):
         if self.rule.at(0)._can_join_layers():  # Only a user's subclass of `Rule` may need ``layer.flat``.
             everything = {None, *dict(self._model.named_parameters())}
             return InPlaceReplica(self._model, layers=self._layers, device=device, constant=everything)
+        check_untied(self._model)
         if any(parameter.is_cpu and parameter.is_shared() for parameter in self._model.parameters()):
             warn(
                 "With a custom Rule, the context moves the weights out of shared memory, so other processes do not see "

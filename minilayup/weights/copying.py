@@ -15,7 +15,7 @@ import copy
 import hashlib
 import inspect
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import pairwise
 from types import CellType, FunctionType, MethodType, ModuleType
@@ -155,22 +155,29 @@ def copy_model(
     return result
 
 
-def check_untied(model: nn.Module) -> None:
-    """Raise `ArgumentError` if two trainable parameters share memory, which copies of the model would not."""
-    trainable = [(name, p) for name, p in model.named_parameters() if p.requires_grad and not is_lazy(p) and p.numel()]
+def find_overlap(parameters: Iterable[tuple[str, Tensor]]) -> tuple[str, str] | None:
+    """Return the names of two parameters that share memory, as after tying their ``.data``, or None."""
     # Of a tensor with gaps, only the first element is certain to be in the range.
     ranges = sorted(
         (str(p.device), address(p), p.nbytes if is_dense(p) else 1, name)
-        for name, p in trainable
-        if p.layout == torch.strided and not p.is_meta and not hasattr(p, "__tensor_flatten__")
+        for name, p in parameters
+        if not is_lazy(p) and p.numel() and p.layout == torch.strided
+        if not p.is_meta and not hasattr(p, "__tensor_flatten__")
     )
     for (device, start, size, first), (next_device, next_start, _, second) in pairwise(ranges):
         if device == next_device and next_start < start + size:
-            raise ArgumentError(
-                f"The parameters '{first}' and '{second}' share memory, but each layer of a replica has its own, so "
-                "they would be trained separately. Tie the parameter itself, as in decoder.weight = encoder.weight, "
-                "or compute one from the other in forward(). To start with equal values only, use .clone()."
-            )
+            return first, second
+    return None
+
+
+def check_untied(model: nn.Module) -> None:
+    """Raise `ArgumentError` if two trainable parameters share memory, which copies of the model would not."""
+    if names := find_overlap((name, p) for name, p in model.named_parameters() if p.requires_grad):
+        raise ArgumentError(
+            f"The parameters '{names[0]}' and '{names[1]}' share memory, but each layer of a replica has its own, so "
+            "they would be trained separately. Tie the parameter itself, as in decoder.weight = encoder.weight, "
+            "or compute one from the other in forward(). To start with equal values only, use .clone()."
+        )
 
 
 def is_dense(tensor: Tensor) -> bool:

@@ -295,3 +295,32 @@ def test_custom_rule_warns_that_it_leaves_shared_memory():
     model, _ = make_twins()
     with pytest.warns(UserWarning, match="out of shared memory"), lu.layerwise(model.share_memory(), FlatSGD()):
         train(model, make_batches(1))
+
+
+def make_tied_through_data():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(12, 16), nn.Linear(16, 16), nn.Tanh(), nn.Linear(16, 16), nn.Linear(16, 4))
+    model[3].weight.data = model[1].weight.data
+    return model
+
+
+@pytest.mark.parametrize("frozen", [None, 1, 3])
+@pytest.mark.parametrize("name", ["momentum", "adamw"])
+@pytest.mark.parametrize("form", [0, 1], ids=["rule", "optimizer"])
+def test_parameters_tied_through_data_train_as_in_plain_pytorch(form, name, frozen):
+    model, reference = make_tied_through_data(), make_tied_through_data()
+    if frozen:
+        model[frozen].requires_grad_(False)
+        reference[frozen].requires_grad_(False)
+    train(reference, make_batches(), optimizer=OPTIMIZERS[name][1](reference.parameters()))
+    with lu.layerwise(model, OPTIMIZERS[name][1] if form else OPTIMIZERS[name][0]):
+        train(model, make_batches())
+    assert_same_weights(model, reference, atol=0 if form else 1e-6)
+
+
+@pytest.mark.parametrize(("context", "rule"), [(lu.layerwise, FlatSGD()), (lu.layup, RULE)])
+def test_flat_storage_rejects_parameters_that_it_would_untie(context, rule):
+    model = make_tied_through_data()
+    with pytest.raises(lu.ArgumentError, match=r"'1\.weight' and '3\.weight' share memory"), context(model, rule):
+        pass
+    assert model[3].weight.data_ptr() == model[1].weight.data_ptr()
