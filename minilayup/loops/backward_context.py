@@ -18,7 +18,9 @@ from ..weights.replica import Replica
 from .bindings import HOW_TO_CHANGE
 from .layerwise import layerwise
 from .peer_group import PeerGroup
+from .private_memory import copy_common_memory
 from .state_gossip import StateGossip
+from .torch_optimizers import get_state_tensors
 
 
 class BackwardContext(layerwise):
@@ -59,6 +61,8 @@ class BackwardContext(layerwise):
                     f"Parameter '{name}' has infinite values, which a merge with update='{self._update}' would "
                     "turn into NaN. Use update='step', or a mask of -1e9."
                 )
+        # The replica has private weights, but an optimizer that was an argument of the launcher has common state.
+        copy_common_memory(self._model, set(get_state_tensors(self.optimizers)), self._group.mesh)
         super()._start(until)
         self._group.attach(self._replica, until)
         until.callback(disable_flattening(self._model))

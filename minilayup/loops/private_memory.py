@@ -1,4 +1,4 @@
-"""Private copies of the weights that several ranks have in the same memory, as the launcher's arguments are.
+"""Private copies of the tensors that several ranks have in the same memory, as the launcher's arguments are.
 
 With ``update="step"``, a rank copies any parameter or buffer whose memory another rank's model has too. Tied tensors of
 the model stay tied, and weights that a rank shares only with its own actor, evaluator or caller stay shared. As an
@@ -18,9 +18,8 @@ from ..host.shared_payload import identify_shared_memory
 from ..runtime.network.mesh import Mesh
 
 
-def copy_common_memory(model: nn.Module, mesh: Mesh) -> None:
-    """Give a model a private copy of any weights' memory that another rank has too. This is a collective."""
-    weights = {*model.parameters(), *model.buffers()}
+def copy_common_memory(model: nn.Module, weights: set[Tensor], mesh: Mesh) -> None:
+    """Copy the memory of a model's weights or optimizer state if another rank has it too. This is a collective."""
     attributes = [item for module in model.modules() for item in vars(module).values() if isinstance(item, Tensor)]
     views = defaultdict(list)
     for tensor in weights.union(attributes):  # An attribute may be tied to a weight.

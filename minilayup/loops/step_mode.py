@@ -50,7 +50,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from ..data.batches import tensors
 from ..errors import ArgumentError, warn
 from ..gossip import EXCHANGES
 from ..runtime.network.named_weights import name_weights
@@ -63,7 +62,7 @@ from .peer_group import PeerGroup
 from .private_memory import copy_common_memory
 from .state_gossip import StateGossip
 from .step_transport import StepTransport
-from .torch_optimizers import get_inner_optimizers
+from .torch_optimizers import get_inner_optimizers, get_state_tensors
 
 BUCKET_BYTES = 1 << 22
 # The largest share of its time that a rank waits for replies. Without them, it would compute the next gradient before
@@ -109,7 +108,8 @@ class StepMode:
     def start(self, layers: str | list[str], until: ExitStack) -> None:
         """Copy the weights and hook the optimizers, until a stack is closed. This is a collective."""
         # A model that was an argument of the launcher is one set of tensors for all ranks and the caller.
-        copy_common_memory(self._model, self._group.mesh)
+        weights = {*self._model.parameters(), *self._model.buffers(), *get_state_tensors(self._given)}
+        copy_common_memory(self._model, weights, self._group.mesh)
 
         # A user's exchange rule may treat each layer differently.
         size = BUCKET_BYTES if type(self._group.method.exchange_rule()) in EXCHANGES.values() else 0
@@ -301,7 +301,7 @@ class StepMode:
 
     def _has_intact_state(self) -> bool:
         """Return whether the optimizers' state is finite. Weight decay can carry even an unused NaN into it."""
-        state = tensors([list(optimizer.state.values()) for optimizer in self._hooked])
+        state = get_state_tensors(self._hooked)
         return all(tensor.to_dense().isfinite().all() for tensor in state if type(tensor) is Tensor)
 
     def _divide_parameters(self, layers: str | list[str], size: int) -> list[tuple[str, list[nn.Parameter]]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from ..data.batches import tensors
 from ..errors import warn
 from ..optimizers import capture_optimizers, create_optimizers, create_scheduler
 from ..optimizers.describe import fingerprint
@@ -170,6 +171,15 @@ class TorchOptimizers(Rule):
 def get_inner_optimizers(optimizer: Optimizer) -> list[Optimizer]:
     """Return the optimizers that a wrapper holds, such as Accelerate's, Lookahead or SAM."""
     return [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
+
+
+def get_state_tensors(optimizers: Iterable[Optimizer]) -> list[Tensor]:
+    """Return the tensors in the state of some optimizers and of those that they wrap."""
+    found = []
+    for optimizer in optimizers:
+        found += tensors(list(getattr(optimizer, "state", {}).values()))
+        found += get_state_tensors(get_inner_optimizers(optimizer))
+    return found
 
 
 def _step_subset(

@@ -190,3 +190,31 @@ def test_caller_sees_the_models_of_which_each_rank_trains_one():
     models = [make_counter(1) for _ in range(2)]
     lu.launch(train_own_model, 2, models)
     assert flatten(nn.ModuleList(models)).tolist() == pytest.approx([1] * 20, abs=1e-5)
+
+
+def continue_adam(model, optimizer, update):
+    with lu.layup(model, optimizer, update=update):
+        for _ in range(5):
+            optimizer.zero_grad()
+            sum(parameter.sum() for parameter in model.parameters()).backward()
+            optimizer.step()
+    return copy.deepcopy(optimizer.state_dict()["state"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("update", ["step", "layer"])
+@pytest.mark.parametrize("layers", [1, MAX_SEPARATE_STORAGES], ids=["few tensors", "packed tensors"])
+def test_optimizer_that_is_an_argument_of_the_launcher_gives_each_rank_its_own_state(layers, update):
+    model = make_counter(layers)
+    optimizer = optim.Adam(model.parameters())
+    sum(parameter.sum() for parameter in model.parameters()).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    states = lu.launch(continue_adam, 2, model, optimizer, update)
+
+    for _ in range(5):
+        optimizer.zero_grad()
+        sum(parameter.sum() for parameter in model.parameters()).backward()
+        optimizer.step()
+    for state in states:
+        torch.testing.assert_close(state, optimizer.state_dict()["state"], rtol=0, atol=0)
