@@ -63,6 +63,13 @@ class SharedEpoch:
                 "If it wraps a DataLoader, pass that DataLoader, and wrap the result of context.enumerate instead. "
                 "For an endless stream of batches, pass range(steps), and call next() on the stream in the loop."
             ) from None
+        wrapped = () if isinstance(self._loader, DataLoader) else getattr(self._loader, "__dict__", {}).values()
+        if group.world_size > 1 and any(_find_shared_sampler(item, group.world_size) for item in wrapped):
+            raise ArgumentError(
+                f"This {type(self._loader).__name__} hides the DistributedSampler of a DataLoader, so no rank could "
+                "take a straggler's batches. Pass that DataLoader, and wrap the result of context.enumerate instead. "
+                "If each rank should repeat its own batches, pass range(steps), and fetch them in the loop."
+            )
         if on_step is not None and not callable(on_step):
             raise ArgumentError(f"on_step={on_step!r} is not a function. Pass one, such as on_step=scheduler.step.")
         self._accumulation = positive_int("accumulation", accumulation)
@@ -142,13 +149,13 @@ class SharedEpoch:
         """Yield the claimed batches. Without a ``DistributedSampler``, yield this rank's own items, repeatedly."""
         loader = self._loader
         mesh = self._group.mesh
-        name = "sampler" if getattr(loader, "batch_sampler", None) is None else "batch_sampler"
-        sampler = vars(loader).get(name) if isinstance(loader, DataLoader) else None
-        self._is_shared = all(_copy_for_rank(sampler, rank, mesh.ranks) is not None for rank in range(mesh.ranks))
-        if not self._is_shared:
+        name = _find_shared_sampler(loader, mesh.ranks)
+        self._is_shared = name is not None
+        if name is None:
             yield from islice(loader if mesh.ranks == 1 else _cycle(loader), self._indices.start, None)
             return
 
+        sampler = vars(loader)[name]
         # Persistent workers keep the sampler that they have started with.
         attributes = _REPLACEMENTS.setdefault(loader, {name: ClaimedSampler(sampler), "_iterator": None})
         attributes[name].batches = _select_batches(sampler, claims, mesh.ranks, seed=int(mesh.token[:3].hex(), 16))
@@ -196,6 +203,15 @@ class ClaimedSampler(Iterator[Any]):
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._original, name)
+
+
+def _find_shared_sampler(loader: Any, ranks: int) -> str | None:
+    """Return the name of a ``DataLoader``'s sampler if that can give the batches of every rank, or else None."""
+    if not isinstance(loader, DataLoader):
+        return None
+    name = "sampler" if getattr(loader, "batch_sampler", None) is None else "batch_sampler"
+    copies = (_copy_for_rank(vars(loader).get(name), rank, ranks) for rank in range(ranks))
+    return name if all(sampler is not None for sampler in copies) else None
 
 
 def _select_batches(sampler: Any, claims: Iterator[Claim], ranks: int, seed: int) -> Iterator[Any]:

@@ -22,6 +22,7 @@ from tqdm import tqdm
 import minilayup as lu
 from minilayup.runtime.network.counter import AHEAD
 from tests.loops.common import assert_same_weights, make_mlp
+from tests.loops.test_step_gossip import enter_ranks, make_zeros
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore:Gossip skipped")
 
@@ -278,6 +279,27 @@ def find_collective_errors():
 @pytest.mark.slow
 def test_model_that_would_hang_is_rejected():
     assert lu.launch(find_collective_errors, 2) == 2 * [["DistributedDataParallel", "SyncBatchNorm"]]
+
+
+class Logged:
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __iter__(self):
+        return iter(self.loader)
+
+    def __len__(self):
+        return len(self.loader)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_wrapper_that_would_lose_a_stragglers_batches_is_rejected(ranks, monkeypatch):
+    with enter_ranks(monkeypatch, make_zeros(ranks)) as contexts:
+        shared = DataLoader(range(8), sampler=DistributedSampler(range(8), ranks, 0))
+        with pytest.raises(lu.ArgumentError, match="Logged hides") if ranks > 1 else nullcontext():
+            contexts[0].enumerate(Logged(shared))
+        for context in contexts:
+            assert len(context.enumerate(Logged(DataLoader(range(8))))) == 8
 
 
 class OnePass:
