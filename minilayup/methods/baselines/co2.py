@@ -11,6 +11,7 @@ from ...runtime.comm.pending import Reduction
 from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
 from ...runtime.scheduling.threads import Program
+from .outer_loop import create_outer_states, take_local_steps
 
 
 @dataclass(frozen=True)
@@ -61,16 +62,13 @@ class CO2(Method):
 
     def programs(self, run: Run) -> list[Program]:
         replicas = create_replicas(run, self.workers)
-        starts = [run.copy_of(replica) for replica in replicas]
-        momenta = [run.zeros_like(replica) for replica in replicas]
+        outer = create_outer_states(run, replicas)
         run.memory.begin_optional()
         # A delta holds x_(t-1) while its all-reduce is running, and x_(t-1) - y_(t-1) afterward.
         deltas = [run.zeros_like(replica) for replica in replicas]
         has_delta = run.memory.integers(self.workers)
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, update="block")
-            layers = list(zip(replicas[i].layers, starts[i], momenta[i], deltas[i]))
             pending: Reduction | None = None
 
             def receive_means() -> None:
@@ -80,16 +78,14 @@ class CO2(Method):
                     has_delta[i] = 1
 
             if has_delta[i]:  # The run continues from a checkpoint, so undo the final outer step below.
-                for layer, x, _, _ in layers:
+                for layer, x, _ in outer[i]:
                     run.overwrite(layer, x)
 
-            for batch in run.rounds(i, self.steps):
-                loss = view.forward(batch)
-                view.backward(loss)
+            for batch in take_local_steps(run, replicas[i], self.steps):
                 if batch.last:
                     receive_means()
                     pending = run.begin_all_reduce(i, [flat.clone() for flat in replicas[i].flats])
-                    for layer, x, m, delta in layers:
+                    for (layer, x, m), delta in zip(outer[i], deltas[i]):
                         next_x = self._outer_step(x, m, delta) if has_delta[i] else x
                         delta.copy_(x)
                         x.copy_(next_x)
@@ -98,7 +94,7 @@ class CO2(Method):
             # The final outer step changes only the replica, and leaves x and m as the next round would need them.
             receive_means()
             if has_delta[i]:
-                for layer, x, m, delta in layers:
+                for (layer, x, m), delta in zip(outer[i], deltas[i]):
                     run.overwrite(layer, self._outer_step(x, m.clone(), delta))
 
         return create_programs(worker, self.workers)

@@ -8,6 +8,7 @@ from ...errors import number, positive_int
 from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
 from ...runtime.scheduling.threads import Program
+from .outer_loop import create_outer_states, take_local_steps
 
 
 @dataclass(frozen=True)
@@ -44,17 +45,13 @@ class DiLoCo(Method):
 
     def programs(self, run: Run) -> list[Program]:
         replicas = create_replicas(run, self.workers)
-        thetas = [run.copy_of(replica) for replica in replicas]
-        momenta = [run.zeros_like(replica) for replica in replicas]
+        outer = create_outer_states(run, replicas)
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, update="block")
-            for batch in run.rounds(i, self.steps):
-                loss = view.forward(batch)
-                view.backward(loss)
+            for batch in take_local_steps(run, replicas[i], self.steps):
                 if batch.last:
-                    deltas = run.all_reduce(i, [theta - x for theta, x in zip(thetas[i], replicas[i].flats)])
-                    for layer, theta, v, delta in zip(replicas[i].layers, thetas[i], momenta[i], deltas):
+                    deltas = run.all_reduce(i, [theta - layer.flat for layer, theta, _ in outer[i]])
+                    for (layer, theta, v), delta in zip(outer[i], deltas):
                         v.mul_(self.outer_momentum).add_(delta)
                         theta.sub_(delta + self.outer_momentum * v, alpha=self.outer_lr)
                         run.overwrite(layer, theta)

@@ -8,6 +8,7 @@ from ...errors import number, positive_int
 from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
 from ...runtime.scheduling.threads import Program
+from .outer_loop import create_outer_states, take_local_steps
 
 
 @dataclass(frozen=True)
@@ -44,19 +45,15 @@ class SlowMo(Method):
 
     def programs(self, run: Run) -> list[Program]:
         replicas = create_replicas(run, self.workers)
-        starts = [run.copy_of(replica) for replica in replicas]
-        momenta = [run.zeros_like(replica) for replica in replicas]
+        outer = create_outer_states(run, replicas)
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, update="block")
-            for batch in run.rounds(i, self.steps):
-                loss = view.forward(batch)
-                view.backward(loss)
+            for batch in take_local_steps(run, replicas[i], self.steps):
                 if batch.last:
                     # Avoid dividing by zero. Gamma cancels out, except in momentum built up at other learning rates.
                     gamma = max(run.lr(batch), 1e-12)
                     means = run.all_reduce(i, replicas[i].flats)
-                    for layer, x, u, mean in zip(replicas[i].layers, starts[i], momenta[i], means):
+                    for (layer, x, u), mean in zip(outer[i], means):
                         u.mul_(self.beta).add_(x - mean, alpha=1 / gamma)
                         x.sub_(u, alpha=self.alpha * gamma)
                         run.overwrite(layer, x)

@@ -9,6 +9,7 @@ from ...runtime.comm.pending import Reduction
 from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
 from ...runtime.scheduling.threads import Program
+from .outer_loop import create_outer_states, take_local_steps
 
 
 @dataclass(frozen=True)
@@ -64,19 +65,13 @@ class StreamingDiLoCo(Method):
 
     def programs(self, run: Run) -> list[Program]:
         replicas = create_replicas(run, self.workers)
-        thetas = [run.copy_of(replica) for replica in replicas]
-        momenta = [run.zeros_like(replica) for replica in replicas]
+        outer = create_outer_states(run, replicas)
         sync_counts = run.memory.integers(self.workers)  # Fragment synchronizations completed by each worker.
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, update="block")
-            layers = list(zip(replicas[i].layers, thetas[i], momenta[i]))
             pending: Reduction | None = None
-            for batch in run.rounds(i, self.steps // self.fragments):
-                loss = view.forward(batch)
-                view.backward(loss)
-
-                fragment = layers[sync_counts[i] % self.fragments :: self.fragments]
+            for batch in take_local_steps(run, replicas[i], self.steps // self.fragments):
+                fragment = outer[i][sync_counts[i] % self.fragments :: self.fragments]
                 if pending is None and batch.left <= self.delay:
                     pending = run.begin_all_reduce(i, [theta - layer.flat for layer, theta, _ in fragment])
                 if pending is not None and batch.last:
