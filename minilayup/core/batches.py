@@ -19,20 +19,17 @@ def to_device(batch: Any, device: torch.device | str) -> Any:
 
 def map_tensors(change: Callable[[Tensor], Tensor], batch: Any) -> Any:
     """Apply the function ``change`` to each tensor of a nested batch. Other values are passed through."""
-    return map_leaves(lambda leaf: change(leaf) if isinstance(leaf, Tensor) else leaf, batch)
-
-
-def map_leaves(function: Callable[[Any], Any], batch: Any) -> Any:
-    """Apply a function to each leaf of nested tuples, lists and dicts, preserving the structure."""
+    if isinstance(batch, Tensor):
+        return change(batch)
     if isinstance(batch, UserDict):  # Such as a tokenizer's BatchEncoding, which has attributes too.
         batch = copy.copy(batch)
-        batch.data = map_leaves(function, dict(batch))
+        batch.data = map_tensors(change, dict(batch))
         return batch
     if isinstance(batch, Mapping):
-        return {key: map_leaves(function, value) for key, value in batch.items()}
+        return {key: map_tensors(change, value) for key, value in batch.items()}
     if isinstance(batch, (tuple, list)):
-        items = [map_leaves(function, value) for value in batch]
+        items = [map_tensors(change, value) for value in batch]
         if isinstance(batch, PackedSequence):
             items[1] = batch.batch_sizes  # PyTorch needs these on the CPU.
         return type(batch)(*items) if hasattr(batch, "_fields") else type(batch)(items)  # Named tuples have _fields.
-    return function(batch)
+    return batch

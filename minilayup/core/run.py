@@ -284,8 +284,10 @@ class State:
         copies: dict[int, Any] = {}  # Two attributes may refer to one container.
         with source.lock:
             for mine, theirs, parts in zip(self.owners, source.owners, self._parts):
-                for key, value in (item for item in theirs.items() if item[0] not in parts):
-                    mine[key] = copies.setdefault(id(value), value.copy()) if isinstance(value, dict | list) else value
+                for key, value in theirs.items():
+                    if key not in parts:
+                        is_container = isinstance(value, (dict, list))
+                        mine[key] = copies.setdefault(id(value), value.copy()) if is_container else value
 
     def copy_model(self) -> nn.Module:
         """Return a copy of the view's model, which shares only the items of long lists."""
@@ -310,21 +312,25 @@ def _find_objects(value: Any) -> list[Any]:
 
 
 def _list_hooks(model: nn.Module, register: Callable[..., Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the hooks of one kind with the names of their parameters. The handle of a new hook leads to the others."""
-    for name, parameter in filter(lambda pair: pair[1].requires_grad, model.named_parameters()):
-        (handle := register(parameter, print)).remove()
-        yield from ((name, hook) for hook in handle.hooks_dict_ref().values())
+    """Yield the hooks of one kind with the names of their parameters."""
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad:
+            handle = register(parameter, print)  # Only the handle of a new hook leads to the existing ones.
+            handle.remove()
+            for hook in handle.hooks_dict_ref().values():
+                yield name, hook
 
 
 def _is_checkpointed(loss: Any) -> bool:
     """Return whether the backward pass of a loss recomputes activations, with or without ``use_reentrant``."""
     nodes, seen = [loss.grad_fn], {None}
-    for node in (node for node in nodes if node not in seen):
-        seen.add(node)
-        saved = [getattr(node, name) for name in dir(node) if name.startswith("_raw_saved_")]
-        if "Checkpoint" in node.name() or any(getattr(tensor, "unpack_hook", None) for tensor in saved):
-            return True
-        nodes += [child for child, _ in node.next_functions]
+    for node in nodes:  # The list grows until it has the whole graph.
+        if node not in seen:
+            seen.add(node)
+            saved = [getattr(node, name) for name in dir(node) if name.startswith("_raw_saved_")]
+            if "Checkpoint" in node.name() or any(getattr(tensor, "unpack_hook", None) for tensor in saved):
+                return True
+            nodes += [child for child, _ in node.next_functions]
     return False
 
 

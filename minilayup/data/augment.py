@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor
 
 from .batches import upload
 from .sampler import derive_generator
@@ -39,11 +38,7 @@ def flip_and_crop(batch: Any, seed: int, index: int, padding: int = 4) -> Any:
         padding: Pixels of zero padding on each side. In normalized images, zero is the mean color.
     """
     images, *rest = batch
-    images = _flip_and_crop_images(images, generator(seed, index), padding)
-    return type(batch)([images, *rest])
-
-
-def _flip_and_crop_images(images: Tensor, rng: torch.Generator, padding: int) -> Tensor:
+    rng = generator(seed, index)
     count, _, height, width = images.shape
     device = images.device
     is_flipped = upload(torch.rand(count, generator=rng) < 0.5, device)
@@ -52,4 +47,5 @@ def _flip_and_crop_images(images: Tensor, rng: torch.Generator, padding: int) ->
     images = torch.where(is_flipped[:, None, None, None], images.flip(3), images)
     # A view of all possible crops: [B, C, 2 * padding + 1, 2 * padding + 1, H, W].
     crops = F.pad(images, [padding] * 4).unfold(2, height, 1).unfold(3, width, 1)
-    return crops[torch.arange(count, device=device), :, top, left]
+    images = crops[torch.arange(count, device=device), :, top, left]
+    return type(batch)([images, *rest])

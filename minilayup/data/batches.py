@@ -11,7 +11,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..core.batches import map_leaves as map_leaves
 from ..core.batches import map_tensors as map_tensors
 from ..core.batches import to_device as to_device
 from ..errors import ArgumentError, positive_int
@@ -31,7 +30,7 @@ def split(batch: Any, parts: int) -> list[Any]:
 
 
 def _select(batch: Any, rows: slice, count: int) -> Any:
-    """Return some rows of a nested batch of ``count`` samples. Unlike `map_leaves`, this shortens a list of strings."""
+    """Return some rows of a nested batch of ``count`` samples. Unlike `map_tensors`, this cuts a list of strings."""
     if isinstance(batch, Mapping):
         selected = copy.copy(batch) if isinstance(batch, UserDict) else {}
         selected.update({key: _select(value, rows, count) for key, value in batch.items()})
@@ -64,13 +63,14 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
 
 def tensors(batch: Any) -> list[Tensor]:
     """Return all tensors of a nested batch as a flat list."""
-    if isinstance(batch, Tensor):
+    return [leaf for leaf in _list_leaves(batch) if isinstance(leaf, Tensor)]
+
+
+def _list_leaves(batch: Any) -> list[Any]:
+    if not isinstance(batch, (tuple, list, Mapping)):
         return [batch]
-    if isinstance(batch, Mapping):
-        return tensors(list(batch.values()))
-    if isinstance(batch, (tuple, list)):
-        return [tensor for item in batch for tensor in tensors(item)]
-    return []
+    items = batch.values() if isinstance(batch, Mapping) else batch
+    return [leaf for item in items for leaf in _list_leaves(item)]
 
 
 def get_nbytes(tensor: Tensor) -> int:
@@ -84,8 +84,7 @@ def count_samples(batch: Any) -> int:
     Raises:
         ArgumentError: If the sizes differ, or if a leaf is not a tensor with at least one dimension.
     """
-    leaves: list[Any] = []
-    map_leaves(leaves.append, batch)
+    leaves = _list_leaves(batch)
     for leaf in leaves:
         if isinstance(leaf, np.ndarray):
             raise ArgumentError("NumPy arrays are not supported as data. Convert them with torch.as_tensor(array).")

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, StackDataset, TensorDataset, default_collate
 
 from ..errors import ArgumentError, warn
-from .batches import count_samples, get_nbytes, map_leaves, map_tensors, tensors, to_device, upload
+from .batches import count_samples, get_nbytes, map_tensors, tensors, to_device, upload
 from .loaders import unpack_loader, unpack_test_loader
 
 LABEL_KEYS = ("label", "labels", "y")
@@ -112,7 +112,7 @@ class Rows:
         return {**self.__dict__, "_device_copies": {}, "_preloaded": {}, "_read_lock": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__ |= {**state, "_preloaded": {}, "_read_lock": threading.Lock()}
+        self.__dict__ |= {**state, "_read_lock": threading.Lock()}
 
     def batch(self, indices: Tensor) -> Any:
         """Load the samples at ``indices`` (int64 [B]), in order, as tensors [B, ...] in the structure of the source."""
@@ -122,7 +122,7 @@ class Rows:
 
         if self.device is not None:
             indices = upload(indices, self.device)  # Once for all tensors.
-        return map_leaves(lambda tensor: _select(tensor, indices.to(tensor.device)), self.source)
+        return map_tensors(lambda tensor: _select(tensor, indices.to(tensor.device)), self.source)
 
     def _read(self, indices: Tensor) -> Any:
         """Return a Dataset's items at ``indices``, as the ``collate_fn`` receives them."""
@@ -192,12 +192,6 @@ def to_leaf(tensor: Tensor) -> Tensor:
     return tensor.detach().requires_grad_() if tensor.requires_grad else tensor
 
 
-def labels_in(batch: Any) -> Tensor | None:
-    """Return the class labels of a batch, int64 [B] on the CPU, or None if it has none."""
-    values = get_label_field(batch)
-    return None if values is None else to_labels(values, len(values))
-
-
 def to_labels(values: Any, count: int) -> Tensor | None:
     """Convert a 1-D sequence of ``count`` integers to an int64 CPU tensor. Return None for any other input."""
     try:
@@ -243,7 +237,7 @@ def _has_fields(source: Any, collate_fn: Callable[[list[Any]], Any]) -> bool:
         return False
     if not isinstance(source, tuple) or is_tensor_data(list(source)) or not _can_collate(source[0], collate_fn):
         return True
-    return len(source) <= MAX_FIELDS and _can_collate(map_leaves(lambda field: field[0], source), collate_fn)
+    return len(source) <= MAX_FIELDS and _can_collate(map_tensors(lambda field: field[0], source), collate_fn)
 
 
 def _can_collate(sample: Any, collate_fn: Callable[[list[Any]], Any]) -> bool:

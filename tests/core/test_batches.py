@@ -5,16 +5,17 @@ from collections import UserDict, namedtuple
 import torch
 from torch import nn
 
-from minilayup.core.batches import map_leaves, to_device
+from minilayup.core.batches import map_tensors, to_device
 
 
 def test_nested_containers_keep_their_structure():
-    assert map_leaves(str, {"x": [1, (2, 3)], "y": 4}) == {"x": ["1", ("2", "3")], "y": "4"}
+    a, b, c, d = torch.arange(4)
+    assert map_tensors("{:d}".format, {"x": [a, (b, c)], "y": d}) == {"x": ["0", ("1", "2")], "y": "3"}
 
 
 def test_named_tuple_keeps_its_fields():
     Pair = namedtuple("Pair", ["inputs", "labels"])
-    assert map_leaves(str, Pair(1, 2)).labels == "2"
+    assert map_tensors(len, Pair(torch.ones(1), torch.ones(2))).labels == 2
 
 
 def test_only_tensors_move():

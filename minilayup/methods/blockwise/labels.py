@@ -7,7 +7,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from ...data.batches import tensors
-from ...data.samples import get_label_field, labels_in
+from ...data.samples import get_label_field, to_labels
 from ...errors import ArgumentError
 from ...runtime.run import Run
 from ...runtime.scheduling.budget import Batch
@@ -24,7 +24,8 @@ def count_classes(run: Run, logits: Tensor) -> int:
     Raises:
         ArgumentError: If the samples have no integer labels, or the model does not output one logit per class.
     """
-    labels = labels_in(load_first_samples(run, 100))
+    field = get_label_field(load_first_samples(run, 100))
+    labels = None if field is None else to_labels(field, len(field))
     if labels is None or logits.dim() != 2 or int(labels.max()) >= logits.shape[1]:
         raise ArgumentError(
             f"{run.plan.method} needs class labels, but '{run.task.name}' is not a classification task. Provide (x, y) "
