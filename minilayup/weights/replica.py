@@ -85,28 +85,15 @@ def trainable(
     """
     modules = dict(model.named_modules())
     blocks = _find_blocks(modules, layers)
-    seen: set[int] = set()
-    block_prefixes: tuple[str, ...] = ()
-
-    for name, module in modules.items():
-        if name.startswith(block_prefixes):
-            continue  # Already covered by an enclosing block.
-        is_block = name in blocks
-        if is_block:
-            block_prefixes += (name + ".",)
-
-        parameters = {
-            key: parameter
-            for key, parameter in module.named_parameters(recurse=is_block)
-            if parameter.requires_grad and id(parameter) not in seen
-        }
-        seen.update(map(id, parameters.values()))
-
-        if layers == "parameter":
-            for key, parameter in parameters.items():
-                yield f"{name}.{key}".lstrip("."), module, [parameter]
-        elif parameters:
-            yield name or "(root)", module, list(parameters.values())
+    found: dict[str, tuple[nn.Module, list[nn.Parameter]]] = {}
+    for name, parameter in nn.Module.named_parameters(model):  # An override may rename them.
+        if parameter.requires_grad:
+            enclosing = [block for block in blocks if name.startswith(f"{block}.")]
+            owner = min(enclosing, key=len, default=name.rpartition(".")[0])
+            _, parameters = found.setdefault(name if layers == "parameter" else owner, (modules[owner], []))
+            parameters.append(parameter)
+    for name, (module, parameters) in found.items():
+        yield name or "(root)", module, parameters
 
 
 def _find_blocks(modules: dict[str, nn.Module], layers: str | list[str]) -> list[str]:
