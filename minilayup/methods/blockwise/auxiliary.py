@@ -32,13 +32,13 @@ class AuxiliaryNetwork:
     """
 
     def __init__(
-        self, run: Run, index: int, make: Callable[[], nn.Module], rule: Rule | None = None, block: int = 0
+        self, run: Run, index: int, make: Callable[[], nn.Module], rule: Rule | None = None, *, block: int
     ) -> None:
         with seeded_rng(run, index):
             module = make()
 
         self._run_rule = run.rule
-        self._has_own_rule = rule is not None and rule is not run.rule
+        self._has_own_rule = rule is not None
         self._rule = run.rule.for_auxiliary(module) if rule is None else rule
         self._clip = GradientTransform(max_layer_norm=run.plan.max_layer_grad_norm)
         self._replica = Replica(module, device=run.device(block), memory=run.memory)
@@ -49,8 +49,7 @@ class AuxiliaryNetwork:
     @property
     def weight(self) -> Tensor:
         """The weight matrix of a single-layer network."""
-        weight: Tensor = self.module.get_parameter("weight")
-        return weight
+        return self.module.get_parameter("weight")
 
     def __call__(self, *inputs: Tensor | None) -> Tensor:
         output: Tensor = self.module(*inputs)
@@ -76,8 +75,7 @@ def create_fixed_weights(run: Run, index: int, draw: Callable[[], Tensor], block
         block: Index of the block that uses the tensor, on whose device it is stored.
     """
     with seeded_rng(run, index):
-        initial = draw()
-    return run.memory.clone(initial.to(run.device(block)))
+        return run.memory.clone(draw().to(run.device(block)))
 
 
 def count_batch_dims(output: Tensor, logits: Tensor) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -59,12 +58,11 @@ class Chain:
 
         self.replica = run.replica(placement=place_blocks(run, self.blocks))
         self.outputs = probe_blocks(run, self.blocks)
-        self._activations: list[Channel[tuple[Batch, Any, Tensor]]] = [Channel(run, k, capacity) for k in range(blocks)]
-        self.gradients: list[Channel[Tensor]] = [Channel(run, k) for k in range(blocks)]
+        self._activations = [Channel(run, k, capacity) for k in range(blocks)]
+        self.gradients = [Channel(run, k) for k in range(blocks)]
         scale = self.replica.loss_scale
         self._loss_scales = [None if scale is None else BlockLossScale(scale, run.memory) for _ in self.blocks]
         self._stale_weights: dict[int, StaleWeights] = {}
-        self._block_replicas: dict[int, Replica] = {}
 
         # An evaluation must not read a block while its thread is still launching an update.
         needs_locks = is_gpu(run.device(0)) and isinstance(run.clock, RealClock)
@@ -79,11 +77,14 @@ class Chain:
 
     def stage(self, k: int, **options: Any) -> Stage:
         """Create a `Stage` for model block ``k`` in that block's thread, passing ``options`` to its constructor."""
-        if k not in self._block_replicas:
-            replica = copy.copy(self.replica)
-            replica.module = localize_shared_tensors(replica.module, self.blocks[k], self._run.device(k))
-            self._block_replicas[k] = replica
-        return Stage(self._run, self._block_replicas[k], self.blocks[k], loss_scale=self._loss_scales[k], **options)
+        return Stage(self._run, self._select(k), self.blocks[k], **options)
+
+    def _select(self, k: int) -> Replica:
+        """Return an alias of the replica for the stages of block ``k``. It may copy constants to the block's device."""
+        replica = self.replica.select(self.blocks[k].layers)
+        replica.module = localize_shared_tensors(replica.module, self.blocks[k], self._run.device(k))
+        replica.loss_scale = self._loss_scales[k]
+        return replica
 
     def inputs(self, k: int) -> Iterator[tuple[Batch, Tensor]]:
         """Yield each batch that reaches model block ``k`` with the block's input, then close the next block's queue."""
@@ -109,12 +110,12 @@ class Chain:
     def send_forward(self, k: int, batch: Batch, output: Tensor) -> None:
         """Send the output of model block ``k`` to the next block, if any. Wait if that block's queue is full."""
         if not self.blocks[k].last:
-            self._activations[k + 1].put((batch, batch.data, output.detach()), output.nbytes)
+            self._activations[k + 1].send((batch, batch.data, output.detach()), output.nbytes)
 
     def send_backward(self, k: int, x: Tensor, gradient: Tensor | None) -> None:
         """Send the gradient of block ``k``'s input ``x``, if any, to the previous block. It costs the size of ``x``."""
         if gradient is not None:
-            self.gradients[k - 1].put(gradient, x.nbytes)
+            self.gradients[k - 1].send(gradient, x.nbytes)
 
     def run_1f1b(self, k: int, backward: Callable[[Stage, Tensor], None], **options: Any) -> None:
         """Run block ``k`` on the one-forward-one-backward schedule (Harlap, Narayanan et al. 2018, arXiv 1806.03377).
@@ -124,7 +125,8 @@ class Chain:
             backward: Function that runs the backward pass, given a stage and its output.
             **options: Arguments for `Stage`.
         """
-        idle_stages = deque(self.stage(k, **options) for _ in range(len(self.blocks) - k))
+        replica = self._select(k)
+        idle_stages = deque(Stage(self._run, replica, self.blocks[k], **options) for _ in self.blocks[k:])
         in_flight: deque[tuple[Stage, Tensor]] = deque()
         stale_weights = self._stale_weights.get(k)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from torch import Tensor
 
 from ...data.batches import map_tensors, tensors
+from ...runtime.comm.links import Mailbox
 from ...runtime.gpu.streams import TensorHandoff, is_gpu
 from ...runtime.run import Run
 from ...runtime.scheduling.budget import Batch
@@ -31,7 +32,7 @@ def hand_off(run: Run, item: Item) -> Callable[[], Item]:
     return receive
 
 
-class Channel(Generic[Item]):
+class Channel(Mailbox):
     """A FIFO queue from one block's thread to another's. A message can be received once it has crossed the link.
 
     A message's tensors, which may be nested in tuples, lists and dicts, arrive on the receiver's device.
@@ -44,13 +45,11 @@ class Channel(Generic[Item]):
     """
 
     def __init__(self, run: Run, receiver: int, capacity: int | None = None) -> None:
+        super().__init__(run.clock)
         self._run = run
         self._receiver = receiver
-        self._clock = run.clock
         self._capacity = capacity
-        self._messages: deque[tuple[float, Callable[[], Item]]] = deque()  # With their arrival times.
         self._busy_until = 0.0  # End of the last transmission.
-        self._closed = False
 
     def transmit(self, size: int) -> float:
         """Count ``size`` bytes, queue them on the link, and return the clock time at which they arrive."""
@@ -66,7 +65,7 @@ class Channel(Generic[Item]):
         """Whether the last message is still waiting for or passing through a network interface."""
         return self._busy_until > self._clock.now()
 
-    def put(self, item: Item, size: int) -> None:
+    def send(self, item: Any, size: int) -> None:
         """Send a message of ``size`` bytes without waiting for it to arrive."""
         receive = hand_off(self._run, item)
         self._run.charge_send(size)
@@ -75,37 +74,12 @@ class Channel(Generic[Item]):
         with self._clock.lock:
             if self._capacity and self.has_arrived(self._capacity):
                 self._clock.block(self)  # Only until the next `get`, so that the link does not run empty.
-            self._messages.append((self.transmit(size), receive))
-            self._clock.wake(self)
+            self.put((self.transmit(size), receive))
 
-    def has_arrived(self, count: int = 1) -> bool:
-        """Return whether ``count`` messages can be received without waiting."""
-        if len(self._messages) < count:
-            return False
-        arrival, _ = self._messages[count - 1]
-        return arrival <= self._clock.now()
-
-    def get(self) -> Item:
+    def get(self) -> Any:
         """Wait for the next message and return it."""
-        return next(iter(self))
-
-    def close(self) -> None:
-        """Signal that the last message has been sent."""
-        with self._clock.lock:
-            self._closed = True
-            self._clock.wake(self)
-
-    def __iter__(self) -> Iterator[Item]:
-        while True:
-            with self._clock.lock:
-                while not self._messages:
-                    if self._closed:
-                        return
-                    self._clock.block(self)
-                arrival, receive = self._messages.popleft()
-                self._clock.wake(self)
-            self._clock.sleep_until(arrival)
-            yield receive()
+        receive = super().get()
+        return receive()
 
 
 class LatestValue:
@@ -125,7 +99,7 @@ class LatestValue:
     def __init__(self, run: Run, shape: tuple[int, ...], block: int) -> None:
         self.value = run.memory.zeros(shape, device=run.device(block))
         self._run = run
-        self._link: Channel[Tensor] = Channel(run, block - 1)
+        self._link = Channel(run, block - 1)
         self._lock = threading.Lock()
         self._initial: TensorHandoff | None = None
         self._arrived: deque[tuple[int, TensorHandoff]] = deque(maxlen=2)  # With the indices of their batches.

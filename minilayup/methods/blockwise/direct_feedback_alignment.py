@@ -46,7 +46,7 @@ class DirectFeedbackAlignment(BlockwiseMethod):
                 if stage.block.last:
                     error = stage.compute_output_gradient(output)
                     for channel in chain.gradients[:-1]:
-                        channel.put(error, stage.output.nbytes)
+                        channel.send(error, stage.output.nbytes)
                     stage.backward(output)
                 else:
                     error = chain.gradients[k].get().reshape(-1, len(B[k]))

@@ -20,8 +20,7 @@ def place_blocks(run: Run, blocks: Sequence[Block]) -> dict[Tensor, torch.device
     """
     devices: dict[Tensor, torch.device] = {}
     for block in blocks:
-        module = block.extract(run.model)
-        for tensor in (*module.parameters(), *module.buffers()):
+        for tensor in _list_tensors(block.extract(run.model)):
             devices.setdefault(tensor, run.device(block.index))
     return {tensor: device for tensor, device in devices.items() if device != run.device(0)}
 
@@ -31,14 +30,18 @@ def localize_shared_tensors(model: nn.Module, block: Block, device: torch.device
     remote = [tensor for tensor in non_trainable_tensors(block.extract(model)) if tensor.device != device]
     if not remote:
         return model
-    memo = {id(tensor): tensor for tensor in (*model.parameters(), *model.buffers())}
+    memo = {id(tensor): tensor for tensor in _list_tensors(model)}
     return copy_model(model, memo=memo | {id(tensor): copy_non_trainable(tensor, device) for tensor in remote})
 
 
 def copy_block(model: nn.Module, block: Block, device: torch.device) -> nn.Module:
     """Copy one block of a model to a device, for a trial pass that must leave the model unchanged."""
     module = block.extract(model)
-    own = {*module.parameters(), *module.buffers()}
-    memo: dict[int, Tensor] = {id(t): t for t in (*model.parameters(), *model.buffers()) if t not in own}
+    own = set(_list_tensors(module))
+    memo: dict[int, Tensor] = {id(t): t for t in _list_tensors(model) if t not in own}
     memo |= {id(tensor): copy_non_trainable(tensor, device) for tensor in non_trainable_tensors(module)}
     return block.extract(copy_model(model, lambda weight: weight.detach().to(device, copy=True), memo))
+
+
+def _list_tensors(module: nn.Module) -> list[Tensor]:
+    return [*module.parameters(), *module.buffers()]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
-from typing import Any
+from contextlib import contextmanager
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -40,12 +40,10 @@ class Stage:
 
     Args:
         run: The current run.
-        replica: The replica that holds the block's weights.
+        replica: An alias of the replica that has only the block's layers, from `Replica.select`.
         block: The block to compute.
         on_layer: Callback that applies a layer's gradients. Defaults to `Run.write`.
-        update: When gradients are applied: "layer" or "block". See `View`.
         weights: Which weights the backward pass uses: "live" or "stashed". See `View`.
-        loss_scale: The block's loss scale for float16. Defaults to the replica's.
         on_all_layers: Callback that receives the gradients of the whole block instead of ``on_layer``.
 
     Attributes:
@@ -62,20 +60,15 @@ class Stage:
         replica: Replica,
         block: Block,
         on_layer: Callable[[View, Layer, Grads], None] | None = None,
-        update: str = "block",
         weights: str = "live",
-        loss_scale: LossScale | None = None,
         on_all_layers: Callable[[View, dict[Layer, Grads]], None] | None = None,
     ) -> None:
-        block_replica = replica.select(block.layers)
-        block_replica.loss_scale = loss_scale or replica.loss_scale
-
         self.block = block
         self._loss = run.task.loss
         self.view = run.view(
-            block_replica,
+            replica,
             on_layer or run.write,
-            update=update,
+            update="block",
             weights=weights,
             loss=self._run_block,
             on_all_layers=on_all_layers,
@@ -84,7 +77,7 @@ class Stage:
             # A stage never changes threads, so one stream orders its passes with the block's other work.
             self.view.stream = get_current_stream(self.view.device)
             self.view.has_loss = block.last
-        self.update_lock = run.update_locks[block.index] if run.update_locks else nullcontext()
+        self.update_lock = run.update_locks[block.index]
         self.module = block.extract(self.view.module)
         self._transform = self.view.transform
 
@@ -125,25 +118,22 @@ class Stage:
             The gradient with respect to the block's input, or None for the first block.
         """
         with self.update_lock:
-            return self._backward(output, gradient)
+            transform = self._begin_backward()
+            if transform.loss_scale is None:
+                self.view.backward(BackwardPass(output, gradient))
+                return self.x.grad
 
-    def _backward(self, output: Tensor, gradient: Tensor | None) -> Tensor | None:
-        transform = self._begin_backward()
-        if transform.loss_scale is None:
-            self.view.backward(BackwardPass(output, gradient))
-            return self.x.grad
-
-        if gradient is None:
-            self.view.backward(output)
-        else:
-            transform.overflowed = not gradient.isfinite().all()  # A later block's overflow leaves this scale alone.
-            self.view.backward(BackwardPass(output, gradient.float() * transform.scale))
-        if self.x.grad is None:
-            return None
-
-        if not transform.overflowed and not self.x.grad.isfinite().all():
-            transform.loss_scale.on_overflow(transform.scale)
-        return self.x.grad.float() / (math.nan if transform.overflowed else transform.scale)
+            if gradient is None:
+                self.view.backward(output)
+            else:
+                # A later block's overflow leaves this scale alone.
+                transform.overflowed = not gradient.isfinite().all()
+                self.view.backward(BackwardPass(output, gradient.float() * transform.scale))
+            if self.x.grad is None:
+                return None
+            if not transform.overflowed and not self.x.grad.isfinite().all():
+                transform.loss_scale.on_overflow(transform.scale)
+            return self.x.grad.float() / (math.nan if transform.overflowed else transform.scale)
 
     def compute_output_gradient(self, loss: Tensor) -> Tensor:
         """Return the last block's gradient of the loss with respect to the model's output, unscaled and in float32."""
@@ -168,17 +158,15 @@ class Stage:
         self.view.observer.on_pass_end(self.view, kind)
 
 
-class BackwardPass:
+class BackwardPass(NamedTuple):
     """An output paired with its gradient. `View.backward` accepts it in place of a loss."""
 
-    def __init__(self, output: Tensor, gradient: Tensor | None) -> None:
-        self._output = output
-        self._gradient = gradient
+    output: Tensor
+    gradient: Tensor | None
 
     def backward(self) -> None:
-        """Backpropagate the stored gradient from the output."""
-        gradient = None if self._gradient is None else self._gradient.to(self._output.dtype)
-        self._output.backward(gradient)
+        """Backpropagate the gradient from the output."""
+        self.output.backward(None if self.gradient is None else self.gradient.to(self.output.dtype))
 
 
 class PrecomputedModel(nn.Module):

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from ...core.threads import Queue
 from ...errors import ArgumentError, SetupError, check_type, choose, number
 from ..scheduling.threads import Clock
 
@@ -191,6 +192,29 @@ class Network:
         return end + latency
 
 
-def as_network(clock: Clock, link: Links | Network | None) -> Network | None:
-    """Return an existing network as it is, or a new one for a link."""
-    return link if link is None or isinstance(link, Network) else Network(clock, link)
+def as_network(clock: Clock, link: Links | None) -> Network | None:
+    """Return a new network for a link, or None without one."""
+    return None if link is None else Network(clock, link)
+
+
+class Mailbox(Queue[Any]):
+    """A FIFO queue between two threads whose messages take time to arrive. Put pairs of arrival time and message."""
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__(clock, producers=1)
+        self._clock = clock
+
+    def has_arrived(self, count: int = 1) -> bool:
+        """Return whether ``count`` messages can be received without waiting."""
+        if len(self._items) < count:
+            return False
+        arrival, _ = self._items[count - 1]
+        return arrival <= self._clock.now()  # type: ignore[no-any-return]
+
+    def get(self) -> Any:
+        """Wait until the oldest message has arrived, and return it."""
+        with self._clock.lock:
+            arrival, message = super().get()
+            self._clock.wake(self)  # The sender may be waiting for room.
+        self._clock.sleep_until(arrival)
+        return message
