@@ -322,10 +322,6 @@ class Ledger:
         """Return the push-sum weight of one worker's layer."""
         return 1.0 + float(self.cells[layer, worker].dot(self._signs))  # dot() is faster than `@`.
 
-    def in_flight(self, layer: int) -> float:
-        """Return the push-sum weight of a layer that has been sent but neither received nor dropped."""
-        return float(self.sent[layer].sum() - self.taken[layer].sum() - self.lost[layer].sum())
-
     def row(self, worker: int) -> torch.Tensor:
         """Return a copy of the totals that determine a worker's push-sum weights, shape [layer, 3 * workers + 1]."""
         return torch.from_numpy(self.cells[:, worker].copy())
@@ -366,13 +362,10 @@ class UnitLedger(Ledger):
 
     def __init__(self, layers: int, workers: int, memory: Memory) -> None:
         memory.skip(2)  # Earlier checkpoints have a full ledger here.
-        self.sent = self.taken = np.broadcast_to(0.0, (layers, workers, workers))
+        self.sent = np.broadcast_to(0.0, (layers, workers, workers))
 
     def mass(self, layer: int, worker: int) -> float:
         return 1.0
-
-    def in_flight(self, layer: int) -> float:
-        return 0.0
 
     def row(self, worker: int) -> torch.Tensor:
         return torch.zeros(0)

@@ -1,4 +1,4 @@
-"""Communication topologies: the graph of which workers may send to which, and peer selection.
+"""Communication topologies: the graph of which workers may send to which.
 
 For a custom topology, pass a networkx graph as ``topology=``. To add a named one, extend `TOPOLOGIES` and
 `_build_graph`.
@@ -6,9 +6,8 @@ For a custom topology, pass a networkx graph as ``topology=``. To add a named on
 
 from __future__ import annotations
 
-import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .errors import ArgumentError, choose
 from .weights.memory import SPARSE_FROM
@@ -29,10 +28,8 @@ class OtherWorkers(Sequence[int]):
     def __len__(self) -> int:
         return len(self._positions)
 
-    def __getitem__(self, index: Any) -> Any:
+    def __getitem__(self, index: int) -> int:  # type: ignore[override]  # Nothing takes a slice.
         position = self._positions[index]
-        if isinstance(position, range):
-            return [self[k] for k in position]
         return position + (position >= self._worker)
 
 
@@ -90,14 +87,3 @@ def _build_graph(name: str, workers: int) -> networkx.Graph:
     if name == "ring":
         return nx.cycle_graph(workers)
     raise NotImplementedError(f"Topology {name!r} has no graph. Add it to _build_graph.")
-
-
-def choose_peer(peers: Sequence[int], source: random.Random, rates: list[float] | None = None) -> int:
-    """Draw a random peer.
-
-    Args:
-        peers: Worker indices to choose from.
-        source: RNG to draw from.
-        rates: Relative probability of each peer, such as its completed batches. None draws uniformly.
-    """
-    return source.choice(peers) if rates is None else source.choices(peers, rates)[0]

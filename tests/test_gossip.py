@@ -8,7 +8,7 @@ import networkx as nx
 import pytest
 import torch
 from common import run_isolated, slow_case
-from gossip_simulation import GossipSimulation
+from gossip_simulation import GossipSimulation, get_mass_in_flight
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -16,7 +16,7 @@ from minilayup.gossip import EXCHANGES, GRAIN, Average, Ledger, PushSum
 from minilayup.runtime.comm.transport import Link
 from minilayup.runtime.scheduling.clocks import RealClock
 from minilayup.runtime.scheduling.threads import Program
-from minilayup.topology import TOPOLOGIES, choose_peer
+from minilayup.topology import TOPOLOGIES
 from minilayup.weights.memory import Memory
 
 DTYPES = [torch.double, torch.bfloat16, torch.float16]
@@ -44,7 +44,7 @@ def test_push_sum_conserves_mass_and_weighted_sum_including_messages_in_flight(l
     lost = gossip.exchange.ledger.lost[0].sum()
     for replica in gossip.replicas:
         gossip.transport.take(replica, 0)
-    assert gossip.exchange.ledger.in_flight(0) == 0
+    assert get_mass_in_flight(gossip.exchange.ledger, 0) == 0
     if "loss" in link:
         assert sum(gossip.transport.lost) > 0
     else:
@@ -89,7 +89,9 @@ def test_conservation_holds_on_every_topology(exchange, graph, link, seed, sends
         gossip.check_weighted_sum()
     ledger = gossip.exchange.ledger
     for k in range(gossip.layers):  # Under every rule, the ledger accounts for all push-sum weight.
-        accounted = sum(gossip.masses(k)) + ledger.in_flight(k) + ledger.lost[k].sum() - ledger.relaxed[k].sum()
+        accounted = (
+            sum(gossip.masses(k)) + get_mass_in_flight(ledger, k) + ledger.lost[k].sum() - ledger.relaxed[k].sum()
+        )
         assert accounted == gossip.workers
         assert all(mass / GRAIN == int(mass / GRAIN) for mass in gossip.masses(k))
 
@@ -125,7 +127,7 @@ def test_increments_reach_one_peer_each(dtype):
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_cumulative_steps_reach_every_peer_once_despite_message_loss(dtype):
     gossip = GossipSimulation("cumulative", link=LINKS["loss, counted"], dtype=dtype).run()
-    gossip.transport.link = None  # Finish with a lossless send between all pairs.
+    gossip.connect(link=None)  # Finish with a lossless send between all pairs.
     for i in range(gossip.workers):
         for j in gossip.peers[i]:
             for k in range(gossip.layers):
@@ -178,7 +180,7 @@ def gossip_on_real_threads(exchange: str, link: Link | None) -> dict[str, float]
                 step = 0.01 * torch.randn(steps[k].shape[1], generator=noise, dtype=torch.double)
                 gossip.replicas[i].layers[k].flat.add_(step)
                 steps[k][i] += step
-                j = choose_peer(gossip.peers[i], rng)
+                j = rng.choice(gossip.peers[i])
                 gossip.transport.put(gossip.replicas[i], gossip.replicas[j], k, i, rng)
 
     gossip.clock.run([Program(i, partial(worker, i), index=i) for i in range(gossip.workers)])
@@ -186,7 +188,7 @@ def gossip_on_real_threads(exchange: str, link: Link | None) -> dict[str, float]
     error = gossip.flat(0).sum(0) - gossip.start[0].sum(0) - steps[0].sum(0)
     return {
         "mass": sum(gossip.masses(0)) + ledger.lost[0].sum(),
-        "in flight": ledger.in_flight(0),
+        "in flight": get_mass_in_flight(ledger, 0),
         "error of the sum": float(error.norm() / gossip.flat(0).norm()),
         "lost": sum(gossip.transport.lost),
         "merges": sum(gossip.transport.merges),

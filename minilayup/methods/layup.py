@@ -15,7 +15,7 @@ from ..gossip import EXCHANGES, Exchange
 from ..runtime.method import Method
 from ..runtime.run import Run
 from ..runtime.scheduling.threads import Program
-from ..topology import choose_peer, find_peers
+from ..topology import find_peers
 from ..weights.replica import Layer
 from .adapter import adapt
 
@@ -85,7 +85,7 @@ class LayUp(Method):
         """Draw a peer with the configured ``probability``. Otherwise return None, which skips the gossip send."""
         if rates is None:
             return draw_peer(peers, source, self.probability)
-        return choose_peer(peers, source, rates) if peers and source.random() < self.probability else None
+        return source.choices(peers, rates)[0] if peers and source.random() < self.probability else None
 
     def programs(self, run: Run) -> list[Program]:
         peers = find_peers(self.topology, self.workers)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -13,20 +12,21 @@ import torch
 from torch import Tensor
 
 from ..core import gpu as core
+from ..weights.replica import Replica
 from .gpu.streams import SideStreams, Streams, get_device_module, record_completion
 from .scheduling.budget import Batch
 from .view import View
 
 
 class Launches:
-    """Per-thread queues of launched batches whose losses have not been read from the GPU yet.
+    """The latest launched batch of each thread, whose loss has not been read from the GPU yet.
 
     Reading a loss blocks the host. To keep the GPU busy, a thread reads a batch's loss only after it has launched the
     next batch.
     """
 
     def __init__(self) -> None:
-        self._pending: dict[int, deque[tuple[GPUView, Batch, Callable[[], float]]]] = defaultdict(deque)
+        self._reports: dict[int, Callable[[], None]] = {}  # By thread index.
 
     def add(self, view: GPUView, batch: Batch, loss: Callable[[], float]) -> None:
         """Queue a batch that was launched on the GPU, and report the loss of the thread's previous batch.
@@ -36,20 +36,13 @@ class Launches:
             batch: The launched batch.
             loss: A function that waits for both passes and returns the loss.
         """
-        thread_index = view.program.index
-        pending = self._pending[thread_index]
-        pending.append((view, batch, loss))
-        if len(pending) > 1:
-            self._report_oldest(thread_index)
+        self.finish(view.program.index)
+        self._reports[view.program.index] = lambda: view.observer.on_loss(view, batch, loss())
 
     def finish(self, program: int) -> None:
-        """Read a thread's pending losses from the GPU and report them. ``program`` is the thread's index."""
-        while self._pending[program]:
-            self._report_oldest(program)
-
-    def _report_oldest(self, thread_index: int) -> None:
-        view, batch, read_loss = self._pending[thread_index].popleft()
-        view.observer.on_loss(view, batch, read_loss())
+        """Read a thread's pending loss, if any, from the GPU and report it. ``program`` is the thread's index."""
+        if report := self._reports.pop(program, None):
+            report()
 
 
 class GPUState:
@@ -77,6 +70,7 @@ class GPUView(core.GPUView, View):
 
     Args:
         shared: The state shared with the run's other views.
+        replica: Replica whose weights the view reads.
         *args: Passed to `View`.
         **kwargs: Passed to `View`.
 
@@ -85,9 +79,8 @@ class GPUView(core.GPUView, View):
         has_loss: Whether the forward pass returns a loss to report, rather than the activations of a model block.
     """
 
-    def __init__(self, shared: GPUState, *args: Any, **kwargs: Any) -> None:
-        device = (args[0] if args else kwargs["replica"]).device
-        super().__init__(shared.streams.new(device), shared.side_streams, *args, **kwargs)
+    def __init__(self, shared: GPUState, replica: Replica, *args: Any, **kwargs: Any) -> None:
+        super().__init__(shared.streams.new(replica.device), shared.side_streams, replica, *args, **kwargs)
         self._shared = shared
         self.has_loss = True
 

@@ -28,6 +28,7 @@ from ..weights.hooks import Grads
 from ..weights.memory import Memory, count_bytes
 from ..weights.replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
 from .comm.links import SERVER, Links
+from .comm.push import Push
 from .comm.transport import Transport
 from .model_state.tracking import ModelStates
 from .scheduling.budget import Batch, Budget, find_next_evaluation
@@ -39,7 +40,6 @@ from .view import NoLock, Observer, View
 if TYPE_CHECKING:  # The engine supplies the collectives and the trace.
     from .comm.collectives import Collectives, MaybeTensor, Steps
     from .comm.pending import Reduction
-    from .comm.push import Push
     from .costs import HostCosts
     from .scheduling.trace import Trace
 
@@ -361,8 +361,7 @@ class Run:
         samples_after = (first + batches) * self.budget.batch_size
         is_evaluation_due = samples_after >= find_next_evaluation(self.plan.every, samples_before)
         if self.collectives.finish_round():
-            self._count_update(batches)
-            self.collectives.on_batch_done()
+            self._count_progress(batches)
         elif is_evaluation_due:  # The next forward pass would change the buffers that the evaluation reads.
             self.collectives.wait_until(lambda: self.updates >= updates)
             self.on_progress()
@@ -543,9 +542,7 @@ class Run:
         """
         self.record("all-reduce", self.clock.now())
         self._charge_reduction(tensor.nbytes for tensor in tensors if tensor is not None)
-        if bucket is not None:
-            return self.collectives.begin_bucket(worker, bucket, tensors)
-        return self.collectives.begin_all_reduce(worker, tensors)
+        return self.collectives.begin_all_reduce(worker, tensors, bucket)
 
     def push(self, worker: int, to: int, source: int) -> Push:
         """Start a synchronous push-sum step: send the replica with half its push-sum weight, and receive a peer's.
@@ -564,7 +561,9 @@ class Run:
         start = self.clock.now()
         self.charge_send(count_bytes(replica.flats))
         self.record("transfer", start)
-        return self.collectives.push(self.transport.exchange, replica, to, source, self.clock.program.index)
+        return Push(
+            self.transport.exchange, self.collectives.send_receive, replica, to, source, self.clock.program.index
+        )
 
     def wait_until(self, true: Callable[[], bool]) -> None:
         """Block until a condition holds or all batches are complete. This is for threads that take no batches.
@@ -597,11 +596,7 @@ class Run:
 
     def count_batch(self, is_update: bool) -> None:
         """Count one batch, for a method that sets `Method.identical` but takes its batches from `batches`."""
-        with self.counter_lock:
-            self._samples[0] += self.budget.batch_size
-            self._updates[0] += is_update
-        self.on_progress()
-        self.collectives.on_batch_done()
+        self._count_progress(1, updates=is_update)
 
     # Engine interface
 
@@ -623,8 +618,7 @@ class Run:
         if self.identical:  # rounds() counts the samples of all workers at the end of the round.
             view.replica.count_batch()
         else:
-            self._count_update(1, view.replica)
-            self.collectives.on_batch_done()
+            self._count_progress(1, replica=view.replica)
 
     def add_remote_progress(self, worker: int, samples: int, updates: int, batches: int) -> None:
         """Add a remote rank's sample and update counts to the totals.
@@ -640,10 +634,11 @@ class Run:
             self._updates[0] += updates
         self.replicas[worker].set_batch_count(batches)
 
-    def _count_update(self, batches: int, replica: Replica | None = None) -> None:
+    def _count_progress(self, batches: int, updates: int = 1, replica: Replica | None = None) -> None:
         with self.counter_lock:
             if replica is not None:
                 replica.count_batch()
             self._samples[0] += batches * self.budget.batch_size
-            self._updates[0] += 1
+            self._updates[0] += updates
         self.on_progress()
+        self.collectives.on_batch_done()

@@ -8,14 +8,21 @@ from torch import nn
 
 from minilayup.gossip import EXCHANGES
 from minilayup.runtime.comm.inbox import Inbox
+from minilayup.runtime.comm.links import as_network
 from minilayup.runtime.comm.transport import LinkTransport
+from minilayup.runtime.gpu.streams import SideStreams
 from minilayup.runtime.scheduling.clocks import VirtualClock
 from minilayup.runtime.scheduling.threads import Program
-from minilayup.topology import choose_peer, peers_of
+from minilayup.topology import peers_of
 from minilayup.weights.memory import Memory
 from minilayup.weights.replica import Replica
 
 RULES = {**EXCHANGES, "inbox": Inbox}
+
+
+def get_mass_in_flight(ledger, layer):
+    """Return the push-sum weight of a layer that has been sent but neither received nor dropped."""
+    return float(ledger.sent[layer].sum() - ledger.taken[layer].sum() - ledger.lost[layer].sum())
 
 
 class GossipSimulation:
@@ -49,7 +56,8 @@ class GossipSimulation:
         self.exchange.begin(self.layers, workers, Memory())
         for replica in self.replicas:
             self.exchange.join(replica, Memory())
-        self.transport = LinkTransport(self.clock, link, self.exchange, workers + 1, Memory())
+        self.exchange.recall = lambda *args: False  # Merge the last messages too, so that the sums stay exact.
+        self.connect(link)
         self.start = [self.flat(k).clone() for k in range(self.layers)]
         self.steps = [torch.zeros_like(start) for start in self.start]
         self.weighted_steps = [torch.zeros_like(start[0]) for start in self.start]
@@ -62,6 +70,11 @@ class GossipSimulation:
             self.dropped[layer.index] += message.mass * message.flat
 
         self.exchange.lost = record_drop
+
+    def connect(self, link):
+        """Send all further messages over a new, idle network."""
+        network = as_network(self.clock, link)
+        self.transport = LinkTransport(self.clock, SideStreams(), network, self.exchange, self.workers + 1, Memory())
 
     def flat(self, k):
         """Stack all workers' weights of layer k, shape [worker, elements]."""
@@ -108,7 +121,7 @@ class GossipSimulation:
             noise = torch.Generator().manual_seed(1000 * self.seed + i)
             for _ in range(sends):
                 self.clock.sleep(rng.random())
-                j = choose_peer(self.peers[i], rng)
+                j = rng.choice(self.peers[i])
                 self.transport.take(self.replicas[i], i)
                 for k in range(self.layers):
                     if writes:
@@ -122,8 +135,8 @@ class GossipSimulation:
     def check_masses(self):
         ledger = self.exchange.ledger
         for k in range(self.layers):
-            assert sum(self.masses(k)) + ledger.in_flight(k) + ledger.lost[k].sum() == self.workers
-            assert ledger.in_flight(k) == sum(message.mass for _, message in self.in_flight(k))
+            assert sum(self.masses(k)) + get_mass_in_flight(ledger, k) + ledger.lost[k].sum() == self.workers
+            assert get_mass_in_flight(ledger, k) == sum(message.mass for _, message in self.in_flight(k))
             assert min(self.masses(k)) > 0
 
     def check_weighted_sum(self):

@@ -15,7 +15,7 @@ from torch import nn
 
 from ...errors import choose
 from ...gossip import Average, Exchange, Message, PushSum
-from ...topology import choose_peer, peers_of
+from ...topology import peers_of
 from ...weights.memory import Memory
 from ...weights.replica import Layer
 
@@ -85,7 +85,7 @@ class Gossip:
         self.now += 1
         if pair is None:
             i = self._rng.randrange(len(self.layers))
-            pair = i, choose_peer(self.peers[i], self._rng)
+            pair = i, self._rng.choice(self.peers[i])
         i, j = pair
 
         message = self.rule.send(i, j, self.layers[i])

@@ -10,7 +10,7 @@ from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
 from ...runtime.scheduling.threads import Program
 from ...runtime.view import View
-from ...topology import choose_peer, find_peers
+from ...topology import find_peers
 from ...weights.hooks import Grads
 from ...weights.replica import Layer
 
@@ -59,7 +59,7 @@ class ADPSGD(Method):
             view = run.view(replicas[i], run.write, update="block", on_all_layers=average_and_update)
             for batch in run.batches(i):
                 if peers[i]:
-                    peer = choose_peer(peers[i], run.random(i))
+                    peer = run.random(i).choice(peers[i])
                 loss = view.forward(batch)
                 view.backward(loss)
 

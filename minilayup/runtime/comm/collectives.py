@@ -6,7 +6,7 @@ In a round, every worker trains on the same number of batches. `Collectives` ser
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -15,23 +15,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ...errors import SetupError
-from ...gossip import Exchange
 from ...weights.memory import Memory, count_bytes
-from ...weights.replica import Replica
 from ..gpu.streams import TensorHandoff
 from ..scheduling.budget import Budget, find_next_evaluation
 from ..scheduling.threads import Clock
-from .links import Link, Network, as_network
-from .pending import (
-    Delivery,
-    GroupDelivery,
-    GroupReduction,
-    QueuedMessage,
-    Reduction,
-    SharedDelivery,
-    SharedReduction,
-)
-from .push import Push
+from .links import Mailbox, Network
+from .pending import Delivery, GroupReduction, Reduction, SharedReduction, receive_from_rank
 
 STEPS_PER_BROADCAST = 16  # steps that ranks agree on in advance, which delays a request to stop
 POLL_INTERVAL = 1e-3  # seconds between checks of a condition in shared memory
@@ -51,7 +40,7 @@ class Collectives:
 
     Args:
         clock: The clock that threads wait on.
-        link: The run's network, the link of a new one, or None for instant communication.
+        network: The simulated network, or None for instant communication.
         workers: Number of workers.
         memory: Allocator for the counters.
 
@@ -60,9 +49,9 @@ class Collectives:
         network: The simulated network, or None.
     """
 
-    def __init__(self, clock: Clock, link: Link | Network | None, workers: int, memory: Memory) -> None:
+    def __init__(self, clock: Clock, network: Network | None, workers: int, memory: Memory) -> None:
         self._clock = clock
-        self.network = as_network(clock, link)
+        self.network = network
         self._workers = workers
         self._lock = memory.lock
 
@@ -74,7 +63,7 @@ class Collectives:
         self._started_reductions: Counter[tuple[int, int | None]] = Counter()  # by (worker, bucket)
         # By bucket and sequence number, until all workers have joined.
         self._open_reductions: dict[tuple[int | None, int], SharedReduction] = {}
-        self._queues: defaultdict[tuple[int, int], deque[QueuedMessage]] = defaultdict(deque)  # by (sender, receiver)
+        self._mailboxes: dict[tuple[int, int], Mailbox] = defaultdict(lambda: Mailbox(clock))  # by (sender, receiver)
 
     def next_round(self, worker: int, budget: Budget, steps: Steps) -> tuple[int, int] | None:
         """Reserve the batches of a worker's next training round, without blocking. The first caller reserves for all.
@@ -110,23 +99,20 @@ class Collectives:
         """Count a worker's traffic in a ring all-reduce of ``size`` bytes: ``2 (n - 1) / n * size`` for n workers."""
         self.bytes[worker] += 2 * (self._workers - 1) * size // self._workers
 
-    def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor | None]) -> Reduction:
+    def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor | None], bucket: int | None = None) -> Reduction:
         """Start an asynchronous all-reduce and return its handle.
 
-        Workers' calls are matched by their order. Do not modify the tensors until the all-reduce has completed.
+        Workers' calls for the same ``bucket`` are matched by their order. Do not modify the tensors until the
+        all-reduce has completed.
         """
-        return self.begin_bucket(worker, None, tensors)
-
-    def begin_bucket(self, worker: int, bucket: int | None, tensors: Sequence[Tensor | None]) -> Reduction:
-        """Start an all-reduce between threads that is matched only with other workers' calls for the same bucket."""
         self.count_all_reduce(worker, count_bytes(tensors))
         with self._clock.lock:
             key = (bucket, self._started_reductions[worker, bucket])
             self._started_reductions[worker, bucket] += 1
             if key not in self._open_reductions:
-                self._open_reductions[key] = SharedReduction(self._clock, self._workers)
+                self._open_reductions[key] = SharedReduction(self._clock, self.network, self._workers)
             reduction = self._open_reductions[key]
-            if reduction.contribute(worker, tensors, self.network):
+            if reduction.add(worker, tensors):
                 del self._open_reductions[key]
         return reduction
 
@@ -151,13 +137,9 @@ class Collectives:
         with self._clock.lock:
             arrival_time = self._clock.now() if self.network is None else self.network.send(worker, to, size)[1]
             copies = TensorHandoff([tensor.clone() for tensor in tensors])
-            self._queues[worker, to].append(QueuedMessage(arrival_time, copies))
-            self._clock.wake((worker, to))
-            return SharedDelivery(self._clock, (source, worker), self._queues[source, worker], tensors[0].device)
-
-    def push(self, exchange: Exchange, mine: Replica, to: int, source: int, writer: int) -> Push:
-        """Start a push-sum step that sends the replica ``mine`` to worker ``to`` and receives from ``source``."""
-        return Push(exchange, self.send_receive, mine, to=to, source=source, writer=writer)
+            self._mailboxes[worker, to].put((arrival_time, copies))
+            incoming = self._mailboxes[source, worker]
+        return Delivery(is_ready=incoming.has_arrived, wait=lambda: incoming.get().take(tensors[0].device))
 
     def wait_until(self, true: Callable[[], bool]) -> None:
         """Block until the predicate ``true`` holds. It is checked after every completed batch."""
@@ -183,9 +165,9 @@ class PollingCollectives(Collectives):
         while not true():
             self._clock.sleep(POLL_INTERVAL)
 
-    def begin_bucket(self, worker: int, bucket: int | None, tensors: Sequence[Tensor | None]) -> Reduction:
+    def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor | None], bucket: int | None = None) -> Reduction:
         self._check_is_alone()
-        return super().begin_bucket(worker, bucket, tensors)
+        return super().begin_all_reduce(worker, tensors, bucket)
 
     def send_receive(self, worker: int, to: int, source: int, tensors: Sequence[Tensor]) -> Delivery:
         self._check_is_alone()
@@ -202,14 +184,14 @@ class PollingCollectives(Collectives):
 class ProcessGroupCollectives(PollingCollectives):
     """Collective operations through ``torch.distributed``, for worker processes that share the run's memory."""
 
-    def __init__(self, clock: Clock, link: Link | None, workers: int, memory: Memory) -> None:
-        super().__init__(clock, link, workers, memory)
+    def __init__(self, clock: Clock, network: Network | None, workers: int, memory: Memory) -> None:
+        super().__init__(clock, network, workers, memory)
         self._last_send: dict[int, Any] = {}  # work handle by receiving rank
 
     def send_receive(self, worker: int, to: int, source: int, tensors: Sequence[Tensor]) -> Delivery:
         """Send tensors to rank ``to``, and return a handle for receiving matching tensors from rank ``source``."""
         self.bytes[worker] += count_bytes(tensors)
-        delivery = GroupDelivery(source, tensors)
+        delivery = receive_from_rank(source, tensors)
         if to in self._last_send:
             self._last_send[to].wait()
 
@@ -223,16 +205,15 @@ class ProcessGroupCollectives(PollingCollectives):
         for work in self._last_send.values():
             work.wait()
 
-    def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor | None]) -> Reduction:
+    def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor | None], bucket: int | None = None) -> Reduction:
         """Start an asynchronous all-reduce. None entries are dropped, so they must be the same on every rank."""
+        if bucket is not None:
+            raise SetupError(
+                f"begin_all_reduce(bucket={bucket}) needs all workers in one process. Omit bucket=, and start the "
+                "all-reduces in the same order on every worker."
+            )
         self.count_all_reduce(worker, count_bytes(tensors))
         return GroupReduction([tensor for tensor in tensors if tensor is not None], self._workers)
-
-    def begin_bucket(self, worker: int, bucket: int | None, tensors: Sequence[Tensor | None]) -> Reduction:
-        raise SetupError(
-            f"begin_all_reduce(bucket={bucket}) needs all workers in one process. Omit bucket=, and start the "
-            "all-reduces in the same order on every worker."
-        )
 
     def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
         """Return the mean of each tensor over all ranks, summed in ring order.
@@ -282,12 +263,12 @@ class MultiNodeCollectives(ProcessGroupCollectives):
         self,
         rank: int,
         clock: Clock,
-        link: Link | None,
+        network: Network | None,
         workers: int,
         memory: Memory,
         evaluate_every: int | list[int] = 1,
     ) -> None:
-        super().__init__(clock, link, workers, memory)
+        super().__init__(clock, network, workers, memory)
         self._rank = rank
         self._evaluate_every = evaluate_every
         self._scheduled: list[tuple[int, int]] = []

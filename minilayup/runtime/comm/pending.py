@@ -1,12 +1,11 @@
 """Handles for communication in progress: all-reduces and incoming messages.
 
-The ``Shared`` classes serve threads of one process. The ``Group`` classes use a ``torch.distributed`` process group.
+`SharedReduction` serves threads of one process. The rest uses a ``torch.distributed`` process group.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -16,7 +15,7 @@ from torch import Tensor
 
 from ...core.all_reduce import AllReduce
 from ...weights.memory import count_bytes
-from ..gpu.streams import TensorHandoff, check_arrival, is_gpu
+from ..gpu.streams import check_arrival, is_gpu
 from ..scheduling.threads import Clock
 from .links import Network
 
@@ -28,23 +27,25 @@ class Reduction(Protocol):
         """Wait for the all-reduce and return each tensor's mean. Do not modify the results: workers may share them."""
 
 
-class Delivery(Protocol):
-    """A handle for a message expected from another worker."""
+class Delivery(NamedTuple):
+    """A handle for a message expected from another worker.
 
-    def is_ready(self) -> bool:
-        """Return whether the message has arrived, so that `wait` would not block."""
+    Attributes:
+        is_ready: Function that returns whether the message has arrived, so that ``wait`` would not block.
+        wait: Function that waits for the message and returns its tensors.
+    """
 
-    def wait(self) -> list[Tensor]:
-        """Wait for the peer's message and return its tensors."""
+    is_ready: Callable[[], bool]
+    wait: Callable[[], list[Tensor]]
 
 
 class SharedReduction(AllReduce):
     """An `AllReduce` between threads that takes time on a simulated network, and launches few GPU operations."""
 
-    def __init__(self, clock: Clock, workers: int) -> None:
+    def __init__(self, clock: Clock, network: Network | None, workers: int) -> None:
         super().__init__(clock, workers)
         self._clock = clock
-        self._network: Network | None = None
+        self._network = network
         self._completion_time = 0.0  # includes the simulated network delay
 
     def wait(self) -> list[Any]:
@@ -52,11 +53,6 @@ class SharedReduction(AllReduce):
         means = self.get_means(self._clock.program.worker)
         self._clock.sleep_until(self._completion_time)
         return means
-
-    def contribute(self, worker: int, tensors: Sequence[Tensor | None], network: Network | None) -> bool:
-        """Call `add`, and start the transfer on ``network`` if this was the last worker."""
-        self._network = network
-        return self.add(worker, tensors)
 
     def _average(self, inputs: list[list[Any]]) -> list[Tensor | None]:
         means = _average(inputs)
@@ -104,45 +100,6 @@ def _copy(tensors: tuple[Tensor, ...], dtype: torch.dtype) -> tuple[Tensor, ...]
     return copies
 
 
-class QueuedMessage(NamedTuple):
-    """Tensors in transit between two threads, and the clock time at which they arrive."""
-
-    arrival_time: float
-    tensors: TensorHandoff
-
-
-class SharedDelivery:
-    """A message expected from another thread of this process.
-
-    Args:
-        clock: The clock to wait on.
-        channel: The pair ``(sender, receiver)``. The sender calls ``clock.wake(channel)`` after queuing a message.
-        queue: The channel's messages, oldest first.
-        device: The receiver's device.
-    """
-
-    def __init__(
-        self, clock: Clock, channel: tuple[int, int], queue: deque[QueuedMessage], device: torch.device
-    ) -> None:
-        self._clock = clock
-        self._channel = channel
-        self._queue = queue
-        self._device = device
-
-    def is_ready(self) -> bool:
-        """Return whether the message has been sent and its simulated network delay has passed."""
-        return bool(self._queue) and self._queue[0].arrival_time <= self._clock.now()
-
-    def wait(self) -> list[Tensor]:
-        """Wait for the sender's oldest undelivered message and return its tensors on the receiver's device."""
-        with self._clock.lock:
-            while not self._queue:
-                self._clock.block(self._channel)
-            message = self._queue.popleft()
-        self._clock.sleep_until(message.arrival_time)
-        return message.tensors.take(self._device)
-
-
 class GroupReduction:
     """A ``torch.distributed`` all-reduce with one bucket per dtype. Without a GPU backend, it uses CPU copies."""
 
@@ -170,33 +127,22 @@ class GroupReduction:
         return [next(chunks[tensor.dtype]).view(tensor.shape) for tensor in self._tensors]
 
 
-class GroupDelivery:
-    """A message expected from another rank of the ``torch.distributed`` process group.
+def receive_from_rank(source: int, templates: Sequence[Tensor]) -> Delivery:
+    """Start receiving tensors with the shapes, dtypes and devices of ``templates`` from the rank ``source``."""
+    # A CPU buffer selects Gloo. With NCCL, two ranks that send to each other at the same time would deadlock.
+    buffer = torch.zeros(count_bytes(templates) + 1, dtype=torch.uint8)
+    work: Any = dist.irecv(buffer, source)
 
-    Args:
-        source: The sending rank.
-        tensors: Templates for the shapes, dtypes and devices of the received tensors.
-    """
-
-    def __init__(self, source: int, tensors: Sequence[Tensor]) -> None:
-        self._templates = tensors
-        # A CPU buffer selects Gloo. With NCCL, two ranks that send to each other at the same time would deadlock.
-        self._buffer = torch.zeros(count_bytes(tensors) + 1, dtype=torch.uint8)
-        self._work = dist.irecv(self._buffer, source)
-
-    def is_ready(self) -> bool:
-        """Return whether the whole message has arrived from the sending rank."""
-        return bool(self._buffer[-1])  # the sender's end marker; Gloo reports completion only after wait()
-
-    def wait(self) -> list[Tensor]:
-        """Wait for the sending rank's message and return its tensors."""
-        assert self._work is not None
-        self._work.wait()
-        chunks = self._buffer[:-1].split([template.nbytes for template in self._templates])
+    def wait() -> list[Tensor]:
+        work.wait()
+        chunks = buffer[:-1].split([template.nbytes for template in templates])
         return [
             chunk.view(template.dtype).view(template.shape).to(template.device)
-            for chunk, template in zip(chunks, self._templates)
+            for chunk, template in zip(chunks, templates)
         ]
+
+    # Gloo reports completion only after wait(), so look for the sender's end marker.
+    return Delivery(is_ready=lambda: bool(buffer[-1]), wait=wait)
 
 
 def has_backend_for(device: torch.device) -> bool:

@@ -24,6 +24,9 @@ class Push:
         to: The worker to send to.
         source: The worker to receive from.
         writer: Index of the thread that merges the incoming message.
+
+    Attributes:
+        is_ready: Function that returns whether the peer's message has arrived, so that `merge` would not block.
     """
 
     def __init__(
@@ -43,15 +46,11 @@ class Push:
         messages = [exchange.send(replica.worker, to, layer) for layer in replica.layers]
         masses = [0.0 if message is None else message.mass for message in messages]
         mass_tensor = torch.tensor(masses, dtype=torch.float64, device=replica.device)
-        self._delivery = send_receive(replica.worker, to, source, [mass_tensor, *replica.flats])
-
-    def is_ready(self) -> bool:
-        """Return whether the peer's message has arrived, so that `merge` would not block."""
-        return self._delivery.is_ready()
+        self.is_ready, self._wait = send_receive(replica.worker, to, source, [mass_tensor, *replica.flats])
 
     def merge(self) -> None:
         """Wait for the peer's message and apply the push-sum update ``x_i += x_j``, ``w_i += w_j`` to each layer."""
-        masses, *flats = self._delivery.wait()
+        masses, *flats = self._wait()
         for layer, flat, mass in zip(self._replica.layers, flats, masses.tolist()):
             self._exchange.receive(self._source, self._replica.worker, layer, Message(flat, mass))
             layer.writes[self._writer] += 1

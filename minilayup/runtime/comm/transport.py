@@ -1,7 +1,7 @@
 """Delivery of gossip messages between replicas: immediately, or over a simulated `Network`.
 
 The exchange rule (`minilayup.gossip`) decides what a message contains and how it is merged. The transport decides when
-it arrives. It has subclasses for GPUs and for multi-node runs.
+it arrives. `minilayup.runtime.network.transport` has the subclass for multi-node runs.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from ...errors import warn
 from ...gossip import Average, Exchange, Message
 from ...weights.memory import CPU_CHUNK, Memory
 from ...weights.replica import Layer, Replica
+from ..gpu.streams import SideStreams
 from ..scheduling.threads import Clock
 from .links import Link as Link
-from .links import Network, as_network
+from .links import Network
 
 
 def warn_about_skipped_sends(attempted: int, sent: int) -> None:
@@ -124,47 +125,49 @@ class Transport:
 
 
 class LinkTransport(Transport):
-    """Delivery over a simulated network: the clock merges each message at its arrival time.
+    """Delivery over the links between GPUs, over a simulated network, or both.
 
-    As between real nodes, only one message per peer and layer can be unacknowledged. Further sends are skipped.
+    On GPUs, sends and merges run on side streams, so they do not delay the batch in progress.
+
+    On a simulated network, the clock merges each message at its arrival time. As between real nodes, only one message
+    per peer and layer can be unacknowledged. Further sends are skipped.
 
     Args:
         clock: Clock that schedules the arrivals.
-        link: The run's network, or the link of a new one. None delivers immediately.
+        side_streams: The CUDA streams that sends and merges run on.
+        network: The simulated network. None delivers immediately.
         exchange: Exchange rule that builds and merges the messages.
         writers: Number of entries per counter. The last one is reserved for delayed deliveries.
         memory: Allocator for the counters.
-
-    Attributes:
-        recalls: Whether to offer messages that arrive after the last thread has ended to `Exchange.recall`.
     """
 
     def __init__(
-        self, clock: Clock, link: Link | Network | None, exchange: Exchange, writers: int, memory: Memory
+        self,
+        clock: Clock,
+        side_streams: SideStreams,
+        network: Network | None,
+        exchange: Exchange,
+        writers: int,
+        memory: Memory,
     ) -> None:
         super().__init__(exchange, writers, memory)
-        self.network = as_network(clock, link)
-        self.recalls = False
+        self.side_streams = side_streams
+        self.network = network
         self._clock = clock
         self._delivery_writer = writers - 1
         self._acknowledged_at: dict[tuple[int, int, int], float] = {}  # By (sender, receiver, layer).
-
-    @property
-    def link(self) -> Link | None:
-        """The link of the network. Assigning one starts a new, idle network."""
-        return None if self.network is None else self.network.link
-
-    @link.setter
-    def link(self, link: Link | None) -> None:
-        self.network = as_network(self._clock, link)
-        self._acknowledged_at.clear()
 
     def put(self, mine: Replica, theirs: Replica, layer: int, writer: int, chance: random.Random) -> None:
         acknowledged_at = self._acknowledged_at.get((mine.worker, theirs.worker, layer))
         if acknowledged_at is not None and self._clock.now() < acknowledged_at:
             self.skipped[writer] += 1
             return
-        super().put(mine, theirs, layer, writer, chance)
+        with self.side_streams(mine.worker, mine.device, theirs.device):
+            super().put(mine, theirs, layer, writer, chance)
+
+    def take(self, mine: Replica, writer: int) -> None:
+        with self.side_streams(mine.worker, mine.device):
+            super().take(mine, writer)
 
     def _deliver(
         self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, rng: random.Random
@@ -186,11 +189,12 @@ class LinkTransport(Transport):
 
     def _arrive(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
         """Merge a delayed gossip message and schedule its reply, if any."""
-        if self._recall(mine, layer, message):
-            self.skipped[self._delivery_writer] += 1
-            return
-
-        reply = self._receive(mine, theirs, layer, message, self._delivery_writer)
+        # Use the sender's streams, because the GPU may not have finished copying the message yet.
+        with self.side_streams(mine.worker, mine.device, theirs.device):
+            if self._recall(mine, layer, message):
+                self.skipped[self._delivery_writer] += 1
+                return
+            reply = self._receive(mine, theirs, layer, message, self._delivery_writer)
         if reply is not None:
             assert self.network is not None
             _, arrival = self.network.send(theirs.worker, mine.worker, reply.flat.nbytes)
@@ -199,17 +203,18 @@ class LinkTransport(Transport):
 
     def _answer(self, mine: Replica, theirs: Replica, layer: int, reply: Message) -> None:
         """Merge the delayed reply to a gossip message into the sending replica."""
-        self._settle(mine, theirs, layer, reply, self._delivery_writer)
+        with self.side_streams(mine.worker, mine.device, theirs.device):
+            self._settle(mine, theirs, layer, reply, self._delivery_writer)
 
     def _lose(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
         """Notify the exchange rule of a dropped message, at the time it would have arrived."""
-        assert self.link is not None
-        is_returned = self.link.lost == "returned"
-        if is_returned and self._recall(mine, layer, message):
-            return
-        drop = self.exchange.returned if is_returned else self.exchange.lost
-        drop(mine.worker, theirs.worker, mine.layers[layer], message)
+        assert self.network is not None
+        with self.side_streams(mine.worker, mine.device):
+            if self.network.link.lost == "counted":
+                self.exchange.lost(mine.worker, theirs.worker, mine.layers[layer], message)
+            elif not self._recall(mine, layer, message):
+                self.exchange.returned(mine.worker, theirs.worker, mine.layers[layer], message)
 
     def _recall(self, mine: Replica, layer: int, message: Message) -> bool:
         """Offer a message back to its sender if training has ended, and return whether the exchange rule took it."""
-        return self.recalls and self._clock.has_ended and self.exchange.recall(mine.worker, mine.layers[layer], message)
+        return self._clock.has_ended and self.exchange.recall(mine.worker, mine.layers[layer], message)

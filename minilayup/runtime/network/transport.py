@@ -23,7 +23,7 @@ from ...core.gpu import create_stream, get_current_stream
 from ...gossip import Exchange, Message
 from ...weights.memory import Memory
 from ...weights.replica import Layer, Replica
-from ..comm.gpu_transport import GPUTransport
+from ..comm.transport import LinkTransport
 from ..gpu.streams import SideStreams, TensorHandoff, is_gpu, record_completion, synchronize
 from ..scheduling.threads import Clock
 from .mesh import Mesh
@@ -34,7 +34,7 @@ MERGE_STREAM_OWNER = -1
 _get_receive_stream = cache(create_stream)
 
 
-class MeshTransport(GPUTransport):
+class MeshTransport(LinkTransport):
     """A transport that sends this rank's layers over the network and merges the layers that its peers send.
 
     Args:
@@ -49,6 +49,8 @@ class MeshTransport(GPUTransport):
         replica: This rank's replica. It must be set before any peer sends a layer.
     """
 
+    replica: Replica
+
     def __init__(
         self,
         mesh: Mesh,
@@ -58,8 +60,7 @@ class MeshTransport(GPUTransport):
         writers: int,
         memory: Memory,
     ) -> None:
-        super().__init__(clock, sides, link=None, exchange=exchange, writers=writers, memory=memory)
-        self.replica: Replica | None = None
+        super().__init__(clock, sides, network=None, exchange=exchange, writers=writers, memory=memory)
         self._mesh = mesh
         self._unacknowledged: dict[tuple[int, int], Message] = {}  # Keyed by (peer, layer).
         self._send_buffers: dict[tuple[int, int], Tensor] = {}  # Reused by a replica on the CPU, with the same keys.
@@ -83,7 +84,6 @@ class MeshTransport(GPUTransport):
             layer: Index of the layer.
             writer: Index of the calling thread's counters.
         """
-        assert self.replica is not None
         device = self.replica.layers[layer].flat.device
         if (self._launched.get(layer), layer) in self._unacknowledged:
             # The thread may be a whole step ahead of its GPU. It would then skip sends that the link has time for.
@@ -102,21 +102,18 @@ class MeshTransport(GPUTransport):
         self.flush()
         mesh.send_all(Frame(FrameType.FINISHED))
         mesh.wait(lambda: self._finished_peers.issuperset(mesh.live_peers))
-        assert self.replica is not None
         synchronize(self.replica.devices)
 
     def release(self) -> None:
         """Drop everything that is as large as the model, and keep the counters. Close the mesh first."""
-        assert self.replica is not None
         synchronize(self.replica.devices)  # After an error, merges may still be queued.
-        self.replica = None
+        del self.replica
         self._send_buffers.clear()
         self._unacknowledged.clear()
         del self.exchange
 
     def drop_peer(self, peer: int) -> None:
         """Count every message in flight to a failed peer rank as dropped."""
-        assert self.replica is not None
         for receiver, index in list(self._unacknowledged):
             if receiver != peer:
                 continue
@@ -191,7 +188,6 @@ class MeshTransport(GPUTransport):
     @contextmanager
     def _merging(self, frame: Frame) -> Iterator[tuple[Layer, Tensor]]:
         """Yield a frame's layer and its payload on that layer's device, and launch the enclosed merge."""
-        assert self.replica is not None
         layer = self.replica.layers[frame.number]
         device = layer.flat.device
         if is_gpu(device):  # Leave the default stream, on which a custom loop trains. This also selects the GPU.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from ...errors import ArgumentError, number, positive_int
@@ -42,6 +42,7 @@ def find_next_evaluation(every: int | list[int], samples: int) -> int:
     return next((count for count in counts if count > samples), (samples // counts[-1] + 1) * counts[-1])
 
 
+@dataclass(eq=False, repr=False)
 class Budget:
     """A shared counter that hands out batch numbers until the first stopping condition is met.
 
@@ -62,34 +63,26 @@ class Budget:
             its communication spans several rounds.
     """
 
-    def __init__(
-        self,
-        samples: int | None,
-        seconds: float | None,
-        target: float | None,
-        batch_size: int,
-        memory: Memory | None = None,
-    ) -> None:
-        if samples is None and seconds is None and target is None:
-            raise ArgumentError("No stopping condition. Pass epochs=, samples=, seconds= or target=.")
-        if samples is not None:
-            positive_int("samples", samples)
-        if seconds is not None:
-            number("seconds", seconds, 0, open_low=True)
-        if target is not None:
-            number("target", target)
+    samples: int | None
+    seconds: float | None
+    target: float | None
+    batch_size: int
+    memory: Memory = field(default_factory=Memory)
 
-        self.samples = samples
-        self.seconds = seconds
-        self.target = target
-        self.batch_size = batch_size
+    def __post_init__(self) -> None:
+        if self.samples is None and self.seconds is None and self.target is None:
+            raise ArgumentError("No stopping condition. Pass epochs=, samples=, seconds= or target=.")
+        if self.samples is not None:
+            positive_int("samples", self.samples)
+        if self.seconds is not None:
+            number("seconds", self.seconds, 0, open_low=True)
+        if self.target is not None:
+            number("target", self.target)
+
         self.segment_end: int | None = None
         self.pause_every = 1
-
-        memory = Memory() if memory is None else memory
-        self._taken = memory.integers(1)
-        self._closed = memory.integers(1)
-        self._lock = memory.lock
+        self._taken = self.memory.integers(1)
+        self._closed = self.memory.integers(1)
 
     def take(self, clock: Clock, batches: int = 1, first: int | None = None) -> int | None:
         """Reserve consecutive batches from the run's training budget.
@@ -104,7 +97,7 @@ class Budget:
             The number of the first reserved batch, or None if the budget is spent.
         """
         clock.check()  # The only cancellation point of a thread that never waits.
-        with self._lock:
+        with self.memory.lock:
             if first is not None and self._taken[0] > first:
                 return first
             if self.is_spent(clock):
@@ -174,6 +167,7 @@ class Budget:
         return self.closed or out_of_samples or out_of_time
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class RankBudget(Budget):
     """The `Budget` of one rank in an asynchronous multi-node run, where ranks send each other their batch counts.
 
@@ -181,22 +175,12 @@ class RankBudget(Budget):
     trains on batches r, r + n, r + 2n, ... of the data order, at its own pace.
     """
 
-    def __init__(
-        self,
-        samples: int | None,
-        seconds: float | None,
-        target: float | None,
-        batch_size: int,
-        memory: Memory | None = None,
-        *,
-        rank: int,
-        ranks: int,
-    ) -> None:
-        memory = Memory() if memory is None else memory
-        super().__init__(samples, seconds, target, batch_size, memory)
-        self._rank = rank
-        self._ranks = ranks
-        self._local_batches = memory.integers(1)
+    rank: int
+    ranks: int
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._local_batches = self.memory.integers(1)
 
     @property
     def local_batches(self) -> int:
@@ -206,9 +190,9 @@ class RankBudget(Budget):
     def index(self, taken: int) -> int:
         """Advance to this rank's next batch and return its index in the data order."""
         self._local_batches[0] += 1
-        return self._rank + self._ranks * (self._local_batches[0] - 1)
+        return self.rank + self.ranks * (self._local_batches[0] - 1)
 
     def add_remote_batches(self, batches: int) -> None:
         """Add batches that another rank has taken to the total."""
-        with self._lock:
+        with self.memory.lock:
             self._taken[0] += batches

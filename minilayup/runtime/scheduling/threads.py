@@ -318,7 +318,7 @@ class Clock(ThreadGroup):
     def _remove_thread(self) -> None:
         self.ended = self.now()
         for barrier in self._barriers:
-            barrier.leave(self.program)
+            barrier.leave()
         super()._remove_thread()
 
 

@@ -12,7 +12,6 @@ import torch
 
 from ...errors import warn
 from ...runtime.comm.collectives import Collectives
-from ...runtime.comm.gpu_transport import GPUTransport
 from ...runtime.comm.links import as_network
 from ...runtime.comm.transport import LinkTransport, Transport
 from ...runtime.gpu.formats import Loss, apply_formats
@@ -106,8 +105,6 @@ class Assembly:
         )
         self.run.model_states.device = plan.devices[0]
         self.run.model_states.run_example = self._run_example
-        if isinstance(self.run.transport, LinkTransport):
-            self.run.transport.recalls = True
         self.evaluator = evaluator(self.run, plan.every, on_the_fly=True)
         self.evaluator.on_evaluation = plan.on_evaluation
         if not plan.traits.is_thread_safe and isinstance(clock, RealClock):
@@ -217,10 +214,8 @@ class Assembly:
         plan = self._plan
         if custom is not None:
             return partial(custom, clock, self._gpu_state.side_streams)
-        if any(map(is_gpu, plan.devices)):
-            return partial(GPUTransport, clock, self._gpu_state.side_streams, self._network)
-        if plan.link is not None:
-            return partial(LinkTransport, clock, self._network)
+        if plan.link is not None or any(map(is_gpu, plan.devices)):
+            return partial(LinkTransport, clock, self._gpu_state.side_streams, self._network)
         return Transport
 
     def _run_and_report_losses(self, body: Callable[[], None], program: Program) -> None:

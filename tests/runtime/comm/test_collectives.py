@@ -8,6 +8,8 @@ import torch
 import minilayup as lu
 from minilayup.gossip import PushSum
 from minilayup.runtime.comm.collectives import Collectives
+from minilayup.runtime.comm.links import as_network
+from minilayup.runtime.comm.push import Push
 from minilayup.runtime.scheduling.budget import Budget
 from minilayup.runtime.scheduling.clocks import VirtualClock
 from minilayup.weights.memory import Memory
@@ -17,7 +19,7 @@ from minilayup.weights.replica import Replica
 def run_workers(body, workers=2, link=None):
     """Call ``body(collectives, worker)`` in each worker's thread, and return the elapsed virtual seconds."""
     clock = VirtualClock()
-    collectives = Collectives(clock, link, workers, Memory())
+    collectives = Collectives(clock, as_network(clock, link), workers, Memory())
     clock.run([lu.Program(worker, partial(body, collectives, worker), index=worker) for worker in range(workers)])
     return clock.now()
 
@@ -57,7 +59,7 @@ def test_push_between_two_workers_averages_their_replicas():
     mean = sum(replica.flats[0] for replica in replicas) / 2
 
     def body(collectives, worker):
-        collectives.push(exchange, replicas[worker], to=1 - worker, source=1 - worker, writer=0).merge()
+        Push(exchange, collectives.send_receive, replicas[worker], to=1 - worker, source=1 - worker, writer=0).merge()
 
     run_workers(body)
     for replica in replicas:
@@ -67,7 +69,7 @@ def test_push_between_two_workers_averages_their_replicas():
 
 def test_workers_get_the_same_rounds_and_a_shorter_last_one():
     clock = VirtualClock()
-    collectives = Collectives(clock, link=None, workers=2, memory=Memory())
+    collectives = Collectives(clock, network=None, workers=2, memory=Memory())
     budget = Budget(samples=10, seconds=None, target=None, batch_size=1)
     for worker in range(2):
         rounds = [collectives.next_round(worker, budget, lambda samples: 3) for _ in range(3)]

@@ -5,6 +5,7 @@ import threading
 
 import pytest
 import torch
+from gossip_simulation import get_mass_in_flight
 from ranks import TIMEOUT, map_in_threads
 from torch import nn
 
@@ -138,5 +139,5 @@ def test_message_in_flight_to_a_lost_peer_counts_as_lost(meshes):
     assert dropped.wait(TIMEOUT)
     assert 1 in sender.mesh.lost
     assert sum(sender.transport.lost) == 1
-    assert sender.exchange.ledger.in_flight(0) == 0
+    assert get_mass_in_flight(sender.exchange.ledger, 0) == 0
     sender.transport.finish()
