@@ -63,7 +63,7 @@ class Contents:
 
         try:
             if depth == MAX_ARCHIVE_DEPTH:
-                raise Unreadable(f"archives are nested more than {MAX_ARCHIVE_DEPTH} levels deep")
+                raise TooLarge(f"archives are nested more than {MAX_ARCHIVE_DEPTH} levels deep")
             folder = unpack(file, self._scratch, used_bytes=self._num_bytes, used_files=len(self._origins))
         except Unreadable as error:
             self._report(f"{file.name} cannot be unpacked", error)

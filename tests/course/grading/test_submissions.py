@@ -182,3 +182,4 @@ def test_archive_nesting_is_limited(tmp_path):
     with open_submission(find_submissions(tmp_path)[0]) as contents:
         assert contents.notebooks == []
         assert "nested more than 2 levels" in contents.notes[0]
+        assert contents.is_oversized
