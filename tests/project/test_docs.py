@@ -14,6 +14,7 @@ import minilayup as lu
 from minilayup.cli import app
 from minilayup.gossip import EXCHANGES
 from tests.compat.api_snapshot import commands
+from tests.project.test_imports import LAYERS
 
 ROOT = Path(__file__).parents[2]
 MANUAL = [f"docs/{path.name}" for path in sorted(ROOT.glob("docs/*.md"))]
@@ -134,10 +135,11 @@ def test_contributing_selects_the_quick_suite_as_make_does():
     assert f"$(PARALLEL) {selection} $(ARGS)\n\ntest-all" in read("Makefile")
 
 
-def test_architecture_page_lists_every_module_and_subpackage():
-    names = [path.name for path in ROOT.glob("minilayup/[a-z]*.py")]
-    names += [f"{path.parent.name}/" for path in ROOT.glob("minilayup/*/__init__.py")]
-    assert [name for name in names if f"`{name}`" not in read("docs/architecture.md")] == []
+def test_architecture_page_shows_the_order_that_the_import_test_checks():
+    rows = reversed(code_blocks("docs/architecture.md", "text")[0].splitlines())
+    shown = [name for row in rows for name in re.findall(r"(\w+)(?:/|\.py)", row)]
+    checked = dict.fromkeys(layer.partition("/")[0] for layer in LAYERS if not layer.startswith("_"))
+    assert shown == list(checked)
 
 
 def test_readme_quotes_layup_and_lists_the_files_of_the_core():
