@@ -24,7 +24,7 @@ from store import round_floats, write
 import minilayup as lu
 from minilayup.course import small_task
 from minilayup.display.json_output import machine_info
-from minilayup.experiments.compare import best_rate, tune
+from minilayup.experiments.compare import best_rate
 
 METHODS: dict[str, lu.Method] = {
     "sync": lu.SyncSGD(4),
@@ -127,9 +127,10 @@ def main(quick: bool) -> None:
     cells = {}
     for data, (skew, target) in DATA.items():
         task = small_task().skewed(skew)
-        rules = dict.fromkeys(METHODS, lu.rules.SGD())
-        tuning = tune(task, METHODS, rules, RATES, [TUNING_SEED], CACHE, slow={}, link=None, schedule=None, **OPTIONS)
-        rates[data] = {name: best_rate(scores) for name, scores in tuning.items()}
+        tuning = lu.compare(
+            task, METHODS, rule=lu.rules.SGD(), rates=RATES, tuning_seeds=[TUNING_SEED], seeds=1, cache=CACHE, **OPTIONS
+        )
+        rates[data] = {name: best_rate(scores) for name, scores in tuning.tried.items()}
         print(data, rates[data], flush=True)
         cells[data] = sweep_conditions(
             task, target, {name: lu.rules.SGD(lr=lr) for name, lr in rates[data].items()}, seeds

@@ -22,7 +22,7 @@ from store import round_floats, sample_std, write
 import minilayup as lu
 from minilayup.course.resources import stored
 from minilayup.display.json_output import machine_info
-from minilayup.experiments.compare import best_rate, tune
+from minilayup.experiments.compare import best_rate
 from minilayup.experiments.footprint import footprint
 
 METHODS: dict[str, lu.Method] = {  # The figure's methods and some variants.
@@ -40,7 +40,6 @@ SEEDS = [0, 1, 2]
 BATCH = 64
 SAMPLES = 60_032
 CACHE = "runs/cache"
-TUNING_OPTIONS: dict[str, Any] = {"slow": {}, "link": None, "schedule": None}
 ABOUT = (
     "By method: test accuracy in % (mean and standard deviation over the seeds), the run's virtual seconds, peak "
     "memory in MB including the weights, mean staleness of the updates, and the fraction of the time that a thread "
@@ -62,7 +61,10 @@ def measure_method(task: lu.Task, name: str, seeds: Sequence[int], shared_option
     momentum = MOMENTUM.get(name, 0.0)
     rates = [rate * (1 - momentum) for rate in RATES]
     optimizer = lu.rules.SGD(lr=0.1, momentum=momentum)
-    scores = tune(task, methods, optimizer, rates, [TUNING_SEED], CACHE, **options, **TUNING_OPTIONS)[name]
+    tuning = lu.compare(
+        task, methods, rule=optimizer, rates=rates, tuning_seeds=[TUNING_SEED], seeds=1, cache=CACHE, **options
+    )
+    scores = tuning.tried[name]
 
     while True:
         rate = best_rate(scores)

@@ -95,8 +95,8 @@ def compare(
         target: Test score for the time-to-target columns. Reaching it does not stop a run.
         batch_size: Samples per batch on each worker. A training `DataLoader` replaces the default with its own.
         rule: One optimizer for all methods, or ``{name: optimizer}``.
-        rates: Learning rates to try for each method (see `tune`). Defaults to `RATES`, or to no tuning if ``rule``,
-            ``optimizer`` or ``lr`` is passed.
+        rates: Learning rates to try for each method, for the best mean test score over all evaluations. Defaults to
+            `RATES`, or to no tuning if ``rule``, ``optimizer`` or ``lr`` is passed.
         configurations: Number of configurations to try for each method, instead of ``rates``. This tunes momentum and
             the method's own main parameters too, for the time to ``target``. See `minilayup.experiments.tuning`.
         tuning_seeds: Seeds of the tuning runs.
@@ -219,6 +219,9 @@ class Experiment:
     def _make_trial(self, name: str, **overrides: Any) -> Trial:
         return trial(self.task, self.methods[name], **select_options(self.options | overrides, name, self.methods))
 
+    def _make_tuning_trials(self, name: str, lr: float) -> list[Trial]:
+        return [self._make_trial(name, lr=lr, seed=seed, trace=False) for seed in self.tuning_seeds]
+
     def _make_timed_trial(self, name: str, **overrides: Any) -> Trial:
         """Create a trial that is evaluated as if it had the comparison's target, but does not stop there."""
         untimed = self._make_trial(name, **overrides)
@@ -235,18 +238,18 @@ class Experiment:
         every = resolve_evaluation_interval(self.task, budget, get("evaluate_every"))
         return replace(untimed, options={**untimed.options, "evaluate_every": every})
 
-    def _make_final_trial(self, name: str, **overrides: Any) -> Trial:
+    def _make_final_trial(self, name: str, seed: int) -> Trial:
         if name not in self.searches:
-            return self._make_timed_trial(name, **overrides)
+            return self._make_timed_trial(name, seed=seed)
         best = self.searches[name].best
-        return replace(self._make_timed_trial(name, rule=best.rule, **overrides), method=best.method)
+        return replace(self._make_timed_trial(name, rule=best.rule, seed=seed), method=best.method)
 
     def check(self, prefix: str = "") -> None:
         """Check the first run of each method, unless it is cached. ``prefix`` is added to error messages."""
         hasher = TrialHasher()
         for name in self.methods:
             if self.rates:
-                first = self._make_trial(name, lr=self.rates[0], seed=self.tuning_seeds[0], trace=False)
+                first = self._make_tuning_trials(name, self.rates[0])[0]
             else:
                 first = self._make_timed_trial(name, seed=self.seeds[0])
             path = cache_path(first, self.cache, hasher)
@@ -260,13 +263,14 @@ class Experiment:
         tuning_runs = (self.configurations or len(self.rates)) * len(self.tuning_seeds)
         total_runs = len(self.methods) * (tuning_runs + len(self.seeds))
         with closing(progress_bar(total_runs, "runs", comparison.title, self.progress)) as run_bar:
-            tuned = {"lr": self._tune(run_bar.update)} if self.rates else {}
+            if self.rates:
+                self._tune(run_bar.update)
             if self.searches:
                 self._search(run_bar.update)
 
             # Interleave the methods, so that a change in machine load affects all of them.
             keys = [(name, seed) for seed in self.seeds for name in self.methods]
-            trials = [self._make_final_trial(name, seed=seed, **tuned) for name, seed in keys]
+            trials = [self._make_final_trial(name, seed) for name, seed in keys]
             for index, outcome in run_all(trials, self.cache):
                 name, seed = keys[index]
                 if not isinstance(outcome, Diverged):
@@ -287,15 +291,20 @@ class Experiment:
             f"(seeds: {', '.join(map(str, self.tuning_seeds))})."
         )
 
-    def _tune(self, on_run_end: Callable[[], object]) -> dict[str, float]:
-        """Record the tuning scores in the comparison, and return each method's best learning rate."""
-        options = dict(self.options)
-        rules = options.pop("rule")
-        self.comparison.tried = tune(
-            self.task, self.methods, rules, self.rates, self.tuning_seeds, cache=self.cache, done=on_run_end, **options
+    def _tune(self, on_run_end: Callable[[], object]) -> None:
+        """Try each learning rate for each method, record the scores in the comparison, and use the best rates."""
+        groups = {(name, lr): self._make_tuning_trials(name, lr) for name in self.methods for lr in self.rates}
+        summarize = partial(score_curve, accuracy=self.task.accuracy is not None)
+        with expect_divergence():
+            scores = run_groups(groups, self.cache, on_run_end, summarize)
+        tried = {name: {lr: fmean(scores[name, lr]) for lr in self.rates} for name in self.methods}
+        self.options["lr"] = {name: best_rate(by_rate) for name, by_rate in tried.items()}
+        self.comparison.tried = tried
+        grid = ", ".join(f"{lr:g}" for lr in self.rates)
+        self.comparison.notes.append(
+            "Learning rates were tuned per method for the best mean test score over all evaluations "
+            f"(grid: {grid}; seeds: {', '.join(map(str, self.tuning_seeds))})."
         )
-        self.comparison.notes.append(describe_tuning(self.rates, self.tuning_seeds))
-        return {name: best_rate(scores) for name, scores in self.comparison.tried.items()}
 
 
 def trial(task: Task, method: Method, **options: Any) -> Trial:
@@ -327,54 +336,9 @@ def record_outcome(
         comparison.results[name].sort(key=lambda run: seed_order.index(run.settings["seed"]))
 
 
-def tune(
-    task: Task,
-    methods: Mapping[str, Method],
-    rules: Rule | Mapping[str, Rule] | None,
-    rates: Sequence[float],
-    seeds: Sequence[int],
-    cache: str | Path | None = None,
-    done: Callable[[], object] = lambda: None,
-    **options: Any,
-) -> dict[str, dict[float, float]]:
-    """Run a grid search over learning rates for each method.
-
-    Args:
-        task: The model, data and loss.
-        methods: The methods by name.
-        rules: The ``rule`` argument of `compare`.
-        rates: Learning rates to try. Each is passed to `minilayup.train` as ``lr``.
-        seeds: Seeds to average over.
-        cache: Folder for finished runs, as in `compare`.
-        done: Callback invoked after each run.
-        **options: Arguments for `minilayup.train`, including ``slow``.
-
-    Returns:
-        ``{method: {learning rate: score}}``, with the mean of `score_curve` over seeds. Higher is better.
-    """
-
-    def make_trial(name: str, lr: float, seed: int) -> Trial:
-        run_options = {**options, "rule": rules, "lr": lr, "seed": seed, "trace": False}
-        return trial(task, methods[name], **select_options(run_options, name, methods))
-
-    groups = {(name, lr): [make_trial(name, lr, seed) for seed in seeds] for name in methods for lr in rates}
-    with expect_divergence():
-        scores = run_groups(groups, cache, done, summarize=partial(score_curve, accuracy=task.accuracy is not None))
-    return {name: {lr: fmean(scores[name, lr]) for lr in rates} for name in methods}
-
-
 def best_rate(scores: Mapping[float, float]) -> float:
     """Return the learning rate with the highest score. Ties go to the smaller rate."""
-    return max(sorted(scores), key=lambda lr: scores[lr])
-
-
-def describe_tuning(rates: Sequence[float], seeds: Sequence[int]) -> str:
-    """Return the table note that explains how the learning rates were tuned."""
-    grid = ", ".join(f"{lr:g}" for lr in rates)
-    return (
-        f"Learning rates were tuned per method for the best mean test score over all evaluations "
-        f"(grid: {grid}; seeds: {', '.join(map(str, seeds))})."
-    )
+    return max(sorted(scores), key=scores.__getitem__)
 
 
 def resolve_stragglers(methods: Collection[Method], link: Links | None, slow: Slow) -> Slow:
