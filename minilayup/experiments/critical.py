@@ -21,7 +21,7 @@ from ..trainer.engines.in_process import Virtual
 from ..trainer.from_core import resolve_method
 from ..trainer.results.score import is_target_met
 from .comparison import format_count
-from .trials import Outcome, Trial, expect_divergence, run_all
+from .trials import Trial, expect_divergence, run_groups
 
 
 @dataclass(frozen=True)
@@ -153,44 +153,36 @@ def critical_rate(
     rates = [low * (high / low) ** (index / intervals) for index in range(intervals)] + [high]
     runs = 0
 
-    def is_success(outcome: Outcome) -> bool:
-        if isinstance(outcome, Diverged):
-            return False
-        return is_target_met(outcome.score, target, bool(task.accuracy))
-
-    def try_rates(indices: Mapping[int, int]) -> dict[int, bool]:
-        """Train each seed at learning rate ``rates[indices[seed]]`` and return whether it reached the target score."""
+    def find_successes(indices: Mapping[int, int]) -> dict[int, int]:
+        """Train each seed at learning rate ``rates[indices[seed]]``, and return the entries that reach the target."""
         nonlocal runs
         runs += len(indices)
-        trials = [
-            Trial(task, method, {**options, "rule": rule(rates[index]), "seed": seed})
+        groups = {
+            (seed, index): [Trial(task, method, {**options, "rule": rule(rates[index]), "seed": seed})]
             for seed, index in indices.items()
-        ]
+        }
         with expect_divergence():
-            outcomes = dict(run_all(trials, cache))
-        return {seed: is_success(outcomes[position]) for position, seed in enumerate(indices)}
+            outcomes = run_groups(groups, cache)
+        return dict(
+            key
+            for key, (run,) in outcomes.items()
+            if not isinstance(run, Diverged) and is_target_met(run.score, target, bool(task.accuracy))
+        )
 
-    # All seeds bisect in lockstep, so that their runs can execute in parallel.
+    # All seeds bisect in lockstep, so that their runs can execute in parallel. Each step halves every interval.
     lower = dict.fromkeys(run_seeds, 0)
-    upper = dict.fromkeys(run_seeds, intervals)
-    for _ in range(steps):
-        middle = {seed: (lower[seed] + upper[seed]) // 2 for seed in run_seeds}
-        for seed, reached in try_rates(middle).items():
-            if reached:
-                lower[seed] = middle[seed]
-            else:
-                upper[seed] = middle[seed]
+    for step in reversed(range(steps)):
+        lower |= find_successes({seed: index + 2**step for seed, index in lower.items()})
 
     # A bound that never moved has not been tested.
-    for seed, reached in try_rates({seed: 0 for seed in run_seeds if lower[seed] == 0}).items():
-        if not reached:
-            raise ArgumentError(
-                f"low={low:g} does not reach the target {target:g} with seed {seed}, nor does any higher learning rate "
-                "tried. Decrease low= if training is unstable. If it is too slow, increase samples= or relax target=."
-            )
-    for seed, reached in try_rates({seed: intervals for seed in run_seeds if upper[seed] == intervals}).items():
-        if reached:
-            raise ArgumentError(f"high={high:g} still reaches the target {target:g} with seed {seed}. Increase high=.")
+    untested = {seed: 0 for seed in run_seeds if lower[seed] == 0}
+    if misses := untested.keys() - find_successes(untested):
+        raise ArgumentError(
+            f"low={low:g} does not reach the target {target:g} with seed {min(misses)}, nor does any higher learning "
+            "rate tried. Decrease low= if training is unstable. If it is too slow, increase samples= or relax target=."
+        )
+    if hits := find_successes({seed: intervals for seed in run_seeds if lower[seed] + 1 == intervals}):
+        raise ArgumentError(f"high={high:g} still reaches the target {target:g} with seed {min(hits)}. Increase high=.")
 
     return Critical(
         method=str(method),
@@ -199,6 +191,6 @@ def critical_rate(
         target=target,
         samples=samples,
         seeds=run_seeds,
-        brackets=tuple((rates[lower[seed]], rates[upper[seed]]) for seed in run_seeds),
+        brackets=tuple((rates[index], rates[index + 1]) for index in lower.values()),
         runs=runs,
     )

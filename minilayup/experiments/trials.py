@@ -72,11 +72,6 @@ class Trial:
         return engine if isinstance(engine, Engine) else ENGINES[choose("engine", engine, ENGINES)]()
 
     @property
-    def virtual(self) -> bool:
-        """Whether the `Trial` uses the virtual clock, which makes its result independent of machine load."""
-        return isinstance(self.engine, Virtual)
-
-    @property
     def callbacks(self) -> list[str]:
         """The names of the options that are called for their side effects, which a cache cannot reproduce."""
         given = [name for name, value in self.options.items() if value is not None]
@@ -200,7 +195,7 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
                 f"cache='{cache}' cannot be written to ({error.strerror}). Choose another folder."
             ) from None
 
-    virtual = {index: trials[index] for index in pending if trials[index].virtual}
+    virtual = {index: trials[index] for index in pending if isinstance(trials[index].engine, Virtual)}
     for index, entry in _compute_in_processes(virtual, hasher):
         yield index, _store(pending.pop(index), entry)
 
@@ -211,7 +206,7 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
 def run_groups(
     groups: Mapping[Key, Sequence[Trial]],
     cache: str | Path | None,
-    on_run_end: Callable[[], object],
+    on_run_end: Callable[[], object] = lambda: None,
     summarize: Callable[[Outcome], Any] = lambda outcome: outcome,
 ) -> dict[Key, list[Any]]:
     """Run groups of trials with `run_all`, and return their outcomes under the same keys, without training state.
