@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any
 
 from ...display.progress import progress_bar
 from ...errors import Diverged, number, positive_int
@@ -77,13 +77,14 @@ class Protocol:
         )
 
 
-class Contestant(NamedTuple):
-    """A method under a display name, with the main parameters that define it and its own options for `train`."""
+@dataclass(frozen=True)
+class Contestant:
+    """A method under a name that identifies it, with the main parameters that define it and its own `train` options."""
 
     name: str
-    method: Method
+    method: Method = field(compare=False)
     fixed: tuple[str, ...] = ()
-    options: Mapping[str, Any] = {}
+    options: Mapping[str, Any] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True)
@@ -104,11 +105,6 @@ class Condition:
 
 
 Cell = tuple[Condition, Contestant]
-
-
-def _get_key(cell: Cell) -> tuple[str, str]:
-    condition, contestant = cell
-    return condition.name, contestant.name
 
 
 @dataclass(frozen=True)
@@ -159,34 +155,32 @@ class Study:
         progress: Whether to show progress.
 
     Attributes:
-        measurements: The results so far, by condition name and contestant name.
+        measurements: The results so far, by condition and contestant.
     """
 
     def __init__(self, protocol: Protocol, cache: str | Path | None = None, progress: bool = True) -> None:
         self.protocol = protocol
         self.cache = cache
         self.progress = progress
-        self.measurements: dict[tuple[str, str], Measurement] = {}
-        self._searches: dict[tuple[str, str], Search] = {}
+        self.measurements: dict[Cell, Measurement] = {}
+        self._searches: dict[Cell, Search] = {}
 
     def __getitem__(self, cell: Cell) -> Measurement:
-        return self.measurements[_get_key(cell)]
+        return self.measurements[cell]
 
-    def tune(self, title: str, cells: Iterable[Cell]) -> None:
+    def tune(self, title: str, cells: Sequence[Cell]) -> None:
         """Search the hyperparameters of each contestant under its condition, unless that has been done."""
-        cells = list(cells)
-        cells = [*((condition.base, contestant) for condition, contestant in cells if condition.base), *cells]
-        untuned = {_get_key(cell): cell for cell in cells if _get_key(cell) not in self._searches}
+        bases = [(condition.base, contestant) for condition, contestant in cells if condition.base]
+        untuned = [cell for cell in dict.fromkeys([*bases, *cells]) if cell not in self._searches]
         protocol = self.protocol
         finalists = math.ceil(protocol.configurations / 2)
         runs = protocol.configurations * len(protocol.tuning_seeds) + finalists * len(protocol.final_seeds)
         with closing(progress_bar(len(untuned) * runs, "runs", f"{title}, tuning", self.progress)) as bar:
             for has_base in (False, True):
-                stage = {key: cell for key, cell in untuned.items() if bool(cell[0].base) == has_base}
-                searches = {key: self._make_search(*cell) for key, cell in stage.items()}
+                searches = {cell: self._make_search(*cell) for cell in untuned if bool(cell[0].base) == has_base}
                 run_searches(list(searches.values()), self.cache, bar.update)
                 self._searches |= searches
-            new = [self._searches[key] for key in untuned]
+            new = [self._searches[cell] for cell in untuned]
             for search in new:
                 search.extend(protocol.configurations, self._searches.values())
             run_searches(new, self.cache, bar.update)
@@ -202,22 +196,21 @@ class Study:
 
         Choosing on the tuning seeds keeps the measured seeds free of selection bias.
         """
-        costs = [self._searches[condition.name, contestant.name].best_cost for contestant in contestants]
+        costs = [self._searches[condition, contestant].best_cost for contestant in contestants]
         fewest_misses, lowest = min(costs)
         limit = (fewest_misses, lowest + math.log(within))
         return [contestant for contestant, cost in zip(contestants, costs) if cost <= limit]
 
-    def measure(self, title: str, cells: Iterable[Cell]) -> None:
+    def measure(self, title: str, cells: Sequence[Cell]) -> None:
         """Tune each contestant under its condition and run it on the measured seeds, unless that has been done."""
-        wanted = {_get_key(cell): cell for cell in cells if _get_key(cell) not in self.measurements}
-        self.tune(title, wanted.values())
-        searches = {key: self._searches[key] for key in wanted}
+        self.tune(title, cells)
+        searches = {cell: self._searches[cell] for cell in cells if cell not in self.measurements}
         groups = {
-            key: [search.make_trial(search.best, seed=seed) for seed in self.protocol.measured_seeds]
-            for key, search in searches.items()
+            cell: [search.make_trial(search.best, seed=seed) for seed in self.protocol.measured_seeds]
+            for cell, search in searches.items()
         }
-        for key, outcomes in self.run(title, groups).items():
-            self.measurements[key] = Measurement(searches[key].best, outcomes, searches[key].options["target"])
+        for cell, outcomes in self.run(title, groups).items():
+            self.measurements[cell] = Measurement(searches[cell].best, outcomes, searches[cell].options["target"])
 
     def run(self, title: str, groups: Mapping[Any, Sequence[Trial]]) -> dict[Any, list[Outcome]]:
         """Run groups of trials that need no tuning, and return their outcomes under the same keys."""
@@ -245,15 +238,15 @@ class Study:
             max(1, protocol.configurations - protocol.late_configurations),
             protocol.tuning_seeds,
             fixed=contestant.fixed,
-            start=self._searches[condition.base.name, contestant.name] if condition.base else None,
+            start=self._searches[condition.base, contestant] if condition.base else None,
         )
 
     def summarize(self) -> list[dict[str, Any]]:
         """Return every measurement as plain data, with the time to the target of each seed."""
         return [
             {
-                "condition": condition,
-                "method": method,
+                "condition": condition.name,
+                "method": contestant.name,
                 "configuration": str(measurement.configuration),
                 "mean": measurement.times.mean,
                 "seconds": list(measurement.times.values),
@@ -261,5 +254,5 @@ class Study:
                 "upper_bounds": measurement.times.upper_bounds,
                 "megabytes": measurement.megabytes,
             }
-            for (condition, method), measurement in self.measurements.items()
+            for (condition, contestant), measurement in self.measurements.items()
         ]

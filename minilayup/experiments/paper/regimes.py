@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from ..options import expect_skipped_sends
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
 
 SLOWDOWNS = (1.0, 4.0, 10.0)
 ALL_REDUCE_STEPS = (0.0, 0.5, 2.0)
-CONTESTANTS = (LAYUP._replace(fixed=()), ONE_WAY, OVERLAPPED, BACKUP, *EFFICIENT)  # LayUp's probability is tuned too.
+CONTESTANTS = (replace(LAYUP, fixed=()), ONE_WAY, OVERLAPPED, BACKUP, *EFFICIENT)  # LayUp's probability is tuned too.
 SHORTLIST = 1.5  # Methods that took this many times as long as the fastest on the tuning seeds are not run further.
 
 FAMILIES = {

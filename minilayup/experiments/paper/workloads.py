@@ -82,9 +82,9 @@ def make_workload_rows(
     equal = Condition(workload.title, task, options)
     slowed = Condition(f"{workload.title}, {SLOWDOWN:g}× straggler", task, {**options, "slow": {0: SLOWDOWN}}, equal)
     ddp = Contestant("DDP", DDP(workers))
-    one_way = ONE_WAY._replace(options={"engine": "threads"})  # Processes cannot order push-sum's merges.
+    one_way = replace(ONE_WAY, options={"engine": "threads"})  # Processes cannot order push-sum's merges.
     readings = [
-        reading._replace(method=replace(reading.method, workers=workers))  # type: ignore[type-var]
+        replace(reading, method=replace(reading.method, workers=workers))  # type: ignore[type-var]
         for reading in (LAYUP, one_way)
     ]
     study.measure(workload.title, [(condition, each) for condition in (equal, slowed) for each in (*readings, ddp)])

@@ -97,9 +97,10 @@ def test_final_seeds_choose_among_the_better_half(monkeypatch):
 
     monkeypatch.setattr("minilayup.experiments.paper.protocol.run_searches", run_searches)
     study = Study(Protocol(configurations=6, tuning_seeds=(100,), final_seeds=(101,)), progress=False)
-    study.tune("", [(Condition("", None), Contestant("SGD", lu.SGD()))])
+    cell = (Condition("", None), Contestant("SGD", lu.SGD()))
+    study.tune("", [cell])
     assert tried[6:] == tried[:3]
-    assert study._searches["", "SGD"]._best_position == tried[2]
+    assert study._searches[cell]._best_position == tried[2]
 
 
 def test_configuration_names_a_fixed_probability():
