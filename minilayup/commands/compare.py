@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from ..errors import ArgumentError, warn
 from ..experiments import baselines
 from ..experiments.compare import compare as compare_methods
-from ..experiments.comparison import Comparison
 from ..experiments.paper.exchange_rules import compare_exchanges, serialize_sweep
 from ..experiments.paper.workloads import WORKLOADS
 from ..methods import BY_NAME
@@ -28,9 +28,10 @@ from .common import (
     plain_errors,
     print_table,
 )
-from .presets import run_preset
+from .presets import print_comparison, run_preset
 
 DEFAULT_CACHE = Path("runs/cache")
+DEFAULT_OPTIONS: dict[str, Any] = {"samples": 12_800, "seeds": 3, "batch_size": 32, "target": 0.75, "engine": "virtual"}
 Cache = Annotated[Path, typer.Option(help="Folder that caches finished runs, so that an interrupted command resumes.")]
 
 
@@ -78,52 +79,55 @@ def compare(
         list[str] | None,
         typer.Option(help=f"With --preset paper: {', '.join(WORKLOADS)}. Repeatable. Default: all whose data exists."),
     ] = None,
-    download: Annotated[bool, typer.Option("--download", help="With --preset paper: download missing data.")] = False,
+    download: Annotated[
+        bool | None, typer.Option("--download", help="With --preset paper: download missing data.")
+    ] = None,
     probability: Probability = None,
 ) -> None:
     """Compare methods on Fashion-MNIST, with equal tuning and significance tests."""
+    given = {name: value for name, value in locals().items() if value is not None}
     with plain_errors():
-        paper_options = {"device": device, "workload": workload or None, "download": download or None}
-        if preset is not None:
-            settings = {"model": model, "workers": workers, "samples": samples, "seeds": seeds, "target": target}
-            settings |= {"slow": slow, "skew": skew, "engine": engine, "configurations": configurations}
-            run_preset(
-                preset, out, cache, methods=methods or None, probability=probability, **settings, **paper_options
-            )
-            return
-
-        if unused := [f"--{name}" for name, value in paper_options.items() if value is not None]:
-            raise ArgumentError(f"Only --preset paper takes {', '.join(unused)}. Add that preset, or omit them.")
-        out = output_folder(out, "runs.csv", "results.json")
-        if not methods:
-            raise ArgumentError("No methods to compare. Name at least one, as in 'minilayup compare sync-sgd layup'.")
-        if workers is None:
-            workers = 4
-        elif all(map(has_one_thread, methods)):
-            warn(f"--workers {workers} has no effect, because each of these methods has one worker.")
-        contestants = [make_method(name, None if has_one_thread(name) else workers) for name in methods]
-        comparison = compare_methods(
-            fashion_mnist("small-mlp" if model is None else model, skew=skew or 0.0),
-            apply_probability(contestants, probability, is_tuned=configurations is not None),
-            samples=12_800 if samples is None else samples,
-            seeds=3 if seeds is None else seeds,
-            batch_size=32,
-            target=0.75 if target is None else target,
-            slow={} if slow is None else {workers - 1: slow},
-            engine="virtual" if engine is None else engine,
-            cache=cache,
-            configurations=configurations,
-        )
-
-        typer.echo("\n".join(comparison._describe_methods()))
-        print_table(comparison._tabulate())
-        csv_path = comparison.to_csv(out / "runs.csv")
-        json_path = comparison.to_json(out / "results.json")
-        typer.echo(f"Wrote {csv_path}, {json_path}")
+        if preset is None:
+            _run_comparison(**given)
+        else:
+            run_preset(**given)
 
 
-def _print_comparison(comparison: Comparison) -> None:
-    print_table(comparison.table())
+def _run_comparison(
+    out: Path,
+    cache: Path,
+    methods: Sequence[str] = (),
+    model: str = "small-mlp",
+    workers: int | None = None,
+    slow: float | None = None,
+    skew: float = 0.0,
+    probability: float | None = None,
+    **options: Any,
+) -> None:
+    """Compare methods with the command-line options that were given. ``options`` are passed to `minilayup.compare`."""
+    if unused := [f"--{name}" for name in options if name in ("device", "workload", "download")]:
+        raise ArgumentError(f"Only --preset paper takes {', '.join(unused)}. Add that preset, or omit them.")
+    out = output_folder(out, "runs.csv", "results.json")
+    if not methods:
+        raise ArgumentError("No methods to compare. Name at least one, as in 'minilayup compare sync-sgd layup'.")
+    if workers is None:
+        workers = 4
+    elif all(map(has_one_thread, methods)):
+        warn(f"--workers {workers} has no effect, because each of these methods has one worker.")
+    contestants = [make_method(name, None if has_one_thread(name) else workers) for name in methods]
+    comparison = compare_methods(
+        fashion_mnist(model, skew=skew),
+        apply_probability(contestants, probability, is_tuned="configurations" in options),
+        slow={} if slow is None else {workers - 1: slow},
+        cache=cache,
+        **DEFAULT_OPTIONS | options,
+    )
+
+    typer.echo("\n".join(comparison._describe_methods()))
+    print_table(comparison._tabulate())
+    csv_path = comparison.to_csv(out / "runs.csv")
+    json_path = comparison.to_json(out / "results.json")
+    typer.echo(f"Wrote {csv_path}, {json_path}")
 
 
 def exchanges(
@@ -141,7 +145,7 @@ def exchanges(
     with plain_errors():
         folder = output_folder(out, "exchanges.json") if out else None
         sweep = compare_exchanges(
-            workers=workers, samples=samples, seeds=seeds, cache=cache, finished=_print_comparison, model=model
+            workers=workers, samples=samples, seeds=seeds, cache=cache, finished=print_comparison, model=model
         )
         typer.echo(f"\n{sweep.table()}")
         if folder:

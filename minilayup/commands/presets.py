@@ -12,6 +12,7 @@ import typer
 from ..display.json_output import format_json, machine_info, replace_non_finite, round_floats
 from ..errors import ArgumentError, DataError, choose, positive_int
 from ..experiments import baselines
+from ..experiments.comparison import Comparison
 from ..experiments.paper import regimes, report, scaling
 from ..experiments.paper.protocol import Protocol, Study
 from ..experiments.paper.rows import PROTOCOL, make_simulated_rows
@@ -26,10 +27,9 @@ PRESET_OPTIONS = {
 }
 
 
-def run_preset(preset: str, out: Path, cache: Path, **options: Any) -> None:
+def run_preset(preset: str, out: Path, cache: Path, **given: Any) -> None:
     """Run a preset with the command-line options that were given, and write its results to ``out``."""
     accepted = PRESET_OPTIONS[choose("preset", preset, PRESET_OPTIONS)]
-    given = {name: value for name, value in options.items() if value is not None}
     if conflicts := [name for name in given if name not in accepted]:
         names = ["the method names" if name == "methods" else f"--{name}" for name in conflicts]
         raise ArgumentError(f"preset={preset!r} has fixed settings. Omit {', '.join(names)}.")
@@ -113,9 +113,14 @@ def _run_scale(out: Path, cache: Path, workers: int = max(scaling.WORKERS), **ch
     return [out / name for name in (*figures, "scale.json")]
 
 
+def print_comparison(comparison: Comparison) -> None:
+    """Print the table of a condition that has just finished."""
+    print_table(comparison.table())
+
+
 def _run_baselines(out: Path, cache: Path) -> list[Path]:
     out = output_folder(out, "baselines.md", "baselines.json", "baselines.csv")
-    sweeps = baselines.compare_baselines(cache, finished=lambda comparison: print_table(comparison.table()))
+    sweeps = baselines.compare_baselines(cache, finished=print_comparison)
     for sweep in sweeps.values():
         typer.echo(f"\n{sweep.table()}")
     return baselines.write(sweeps, out)
