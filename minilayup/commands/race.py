@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import textwrap
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -52,7 +52,7 @@ def race(
             workers = runner.default_workers()
         if engine is None:
             engine = runner.default_engine(model, device)
-        arguments = {
+        arguments: dict[str, Any] = {
             "workers": workers,
             "model": model,
             "samples": samples,
@@ -64,15 +64,22 @@ def race(
         preview_race = Sweep("opening")
         full_race = Sweep("race", arguments=arguments)
 
+        clock = "virtual clock" if engine == "virtual" else f"wall-clock time ({engine})"
+        title = f"Full race: {model} model, {workers} workers, {clock}"
+
         def on_start() -> None:
             _print_paragraphs([STRAGGLER_NOTE, RULE])
             if opening:
                 _run_preview(preview_race)
-            _announce(full_race)
+            typer.echo(title)
+            typer.echo("Press Ctrl-C to stop early and get a report on the finished runs.")
+            if engine != "virtual" and (warning := check_cpu_headroom(workers)):
+                full_race.notes.append(warning)
+            _print_paragraphs(full_race.notes)
 
         interrupted = False
         try:
-            runner.run_race(full_race, **full_race.arguments, first=on_start, say=typer.echo)
+            runner.run_race(full_race, **arguments, first=on_start, say=typer.echo)
         except KeyboardInterrupt:
             interrupted = True
             full_race.notes.append("The race was interrupted. Only finished runs are included.")
@@ -82,9 +89,8 @@ def race(
         full_race.to_json(out / "results.json")
         if preview_race.finished:
             preview_race.to_json(out / "opening.json")
-        report.write(
-            full_race, out / "report.html", opening=render_preview(preview_race), title=format_title(full_race)
-        )
+        page = report.render_page(full_race, title, render_preview(preview_race))
+        (out / "report.html").write_text(page, encoding="utf-8")
 
         print_results(full_race)
         typer.echo(f"Plots and full tables: {out / 'report.html'} (raw results: {out / 'results.json'})")
@@ -100,25 +106,6 @@ def _run_preview(preview_race: Sweep) -> None:
         if preview_race.finished:
             typer.echo()
             _print_paragraphs([*(standings.describe() for standings in judge_race(preview_race)), PREVIEW_NOTE])
-
-
-def _announce(full_race: Sweep) -> None:
-    """Print the heading of the main `minilayup race` comparison and its notes, such as a busy machine."""
-    typer.echo(format_title(full_race))
-    typer.echo("Press Ctrl-C to stop early and get a report on the finished runs.")
-    if full_race.arguments["engine"] != "virtual":
-        warning = check_cpu_headroom(full_race.arguments["workers"])
-        if warning:
-            full_race.notes.append(warning)
-    _print_paragraphs(full_race.notes)
-
-
-def format_title(full_race: Sweep) -> str:
-    """Return the heading of the main `minilayup race` comparison, with its model, worker count and clock."""
-    arguments = full_race.arguments
-    engine = arguments["engine"]
-    clock = "virtual clock" if engine == "virtual" else f"wall-clock time ({engine})"
-    return f"Full race: {arguments['model']} model, {arguments['workers']} workers, {clock}"
 
 
 def render_preview(preview_race: Sweep) -> str:

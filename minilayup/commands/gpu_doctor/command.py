@@ -36,5 +36,5 @@ def doctor(
         from .diagnose import diagnose  # Deferred because it imports the benchmarks.
 
         outcome = diagnose(out or DEFAULT_OUT, only=only, timeout=DEFAULT_TIMEOUT if timeout is None else timeout)
-        if outcome.count("failed"):
+        if outcome.select("failed"):
             raise typer.Exit(1)

@@ -74,7 +74,7 @@ def _run_checks(checks: list[Check], process: CheckProcess, report: Report, out:
         if is_simulated(report.devices):
             outcome.message = f"[simulated] {outcome.message}"
         report.outcomes[name] = outcome
-        typer.echo(report.format_line(name))
+        typer.echo(f"{outcome.status:<9} {outcome.message}".splitlines()[0])
         if outcome.status == "unfinished":
             raise KeyboardInterrupt
         return outcome

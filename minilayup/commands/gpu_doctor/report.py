@@ -38,23 +38,14 @@ class Report:
         """Return the outcomes that have a status, by check name."""
         return {name: outcome for name, outcome in self.outcomes.items() if outcome.status == status}
 
-    def count(self, status: Status) -> int:
-        """Count the checks that have a status."""
-        return len(self.select(status))
-
     def summarize(self) -> str:
         """Return a sentence with the number of checks of each status."""
-        counts = ", ".join(f"{self.count(status)} {status}" for status in get_args(Status) if self.count(status))
+        counts = ", ".join(f"{len(found)} {status}" for status in get_args(Status) if (found := self.select(status)))
         if is_simulated(self.devices):
             return f"{counts} on simulated GPUs, which say nothing about real hardware."
         if not self.devices:
             return f"{counts}. No GPU was tested. {describe_cpu_build()}".strip()
         return f"{counts} on {' and '.join(self.devices)}."
-
-    def format_line(self, name: str) -> str:
-        """Format an outcome in one line."""
-        outcome = self.outcomes[name]
-        return f"{outcome.status:<9} {outcome.message}".splitlines()[0]
 
     def tabulate_speed(self) -> Table:
         """Tabulate each measured throughput and peak memory, and their ratios to the plain loop and to DDP."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from html import escape
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -25,7 +24,6 @@ from ..sweep import Sweep
 
 WIDTH = 10.4  # Inches, for two panels side by side.
 PANEL_WIDTH = 4.0  # Inches. On a page of 390 pixels, the labels of such a plot are still 12 pixels high.
-DEFAULT_TITLE = "Race: synchronous SGD, Hogwild!, PD-ASGD and LayUp"
 
 BLUE, ORANGE, GREEN, PINK, GRAY = plotting.COLORS
 BAR_STYLES: dict[str, dict[str, Any]] = {
@@ -222,13 +220,14 @@ def _draw_events(axes: Axes, events: list[Event], start: float) -> None:
             axes.scatter(xs, ys, s=20, marker="|", color=color, label=label)
 
 
-def render_page(race: Sweep, opening: str = "", title: str = DEFAULT_TITLE) -> str:
-    """Render the `minilayup race` report as an HTML document.
+@plotting.use_style()
+def render_page(race: Sweep, title: str = "Race", opening: str = "") -> str:
+    """Render the `minilayup race` report as an HTML document. Plot labels remain text, so a browser can search them.
 
     Args:
         race: The runs of the full race.
-        opening: HTML about the preview, which follows the curves of the full race.
         title: Heading of the section on the full race.
+        opening: HTML about the preview, which follows the curves of the full race.
     """
     conditions = judge_race(race)
     finished = [standings for standings in conditions if standings.contest.completed]
@@ -287,10 +286,3 @@ def _render_plots(plots: Iterable[tuple[str, str]]) -> str:
     """Render pairs of an SVG and its caption side by side, or below each other on a narrow page."""
     figures = "".join(f"<figure>{svg}<figcaption>{caption}</figcaption></figure>" for svg, caption in plots if svg)
     return f'<div class="plots">{figures}</div>'
-
-
-def write(race: Sweep, path: Path, opening: str = "", title: str = DEFAULT_TITLE) -> Path:
-    """Write the report from `render_page` to ``path``. Plot labels remain text, so a browser can search them."""
-    with plotting.use_style():
-        path.write_text(render_page(race, opening, title), encoding="utf-8")
-    return path

@@ -24,7 +24,6 @@ from ...rules import Cosine, WarmUp
 from ...runtime.run import Diverged
 from ...tasks import fashion_mnist
 from ...trainer.config.devices import check_devices
-from ...trainer.engines.in_process import Threads, Virtual
 from ...trainer.train import ENGINES
 from ..comparison import Comparison, format_count, format_times
 from ..findings import SLOWDOWN, label_method
@@ -85,7 +84,7 @@ def run_race(
     model: str = "cnn",
     samples: int = 16_000,
     seeds: int = 3,
-    engine: str | Threads | Virtual = "threads",
+    engine: str = "threads",
     devices: Sequence[str] | None = None,
     equal_rate: float | None = None,
     first: Callable[[], object] = lambda: None,
@@ -99,7 +98,7 @@ def run_race(
         model: Name of a Fashion-MNIST model.
         samples: Training samples per run.
         seeds: Runs per method and condition.
-        engine: Engine name or object, as in `minilayup.train`.
+        engine: Engine name, as in `minilayup.train`.
         devices: Devices to train on, as in `minilayup.compare`.
         equal_rate: One learning rate for all methods instead of the tuned rates. This handicaps synchronous SGD, which
             makes N times fewer updates from the same samples with N workers.
@@ -107,8 +106,7 @@ def run_race(
         say: Function that prints a line: first an overview of the runs, then the outcome of each run.
     """
     positive_int("samples", samples)
-    if isinstance(engine, str):
-        choose("engine", engine, ENGINES)
+    choose("engine", engine, ENGINES)
     task = fashion_mnist(model=model)
     methods = contestants(workers)
 
@@ -131,7 +129,7 @@ def run_race(
         }
 
     runs = len(methods) * len(conditions) * positive_int("seeds", seeds)
-    resolved = check_devices(devices, virtual=engine == "virtual" or isinstance(engine, Virtual), threads=workers)
+    resolved = check_devices(devices, virtual=engine == "virtual", threads=workers)
     race.notes.append(METHODS_NOTE)
     options: dict[str, Any] = {}
     if is_gpu(resolved[0]):

@@ -6,7 +6,6 @@ import json
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from ...errors import DataError
 from ...methods import Method
@@ -32,16 +31,20 @@ def read_tuned(path: Path, methods: Mapping[str, Method], workers: int | None, c
         tuning = json.loads(path.read_text(encoding="utf-8"))
         nearest = workers and min(map(int, tuning["workers"]), key=lambda count: (abs(count - workers), count))
         stored = (tuning["workers"][str(nearest)] if workers else tuning["preview"])[condition]
-        by_name = dict(zip(methods, stored.values(), strict=True))
-        tuned = {name: _configure(methods[name], **values) for name, values in by_name.items()}
-        descriptions = [f"{name}: {_describe(**values)}" for name, values in by_name.items()]
+        tuned: Tuned = {}
+        descriptions = []
+        for name, values in zip(methods, stored.values(), strict=True):
+            edges = values.pop("edges")
+            descriptions.append(f"{name}: {describe_values(values, edges)}")
+            rule = SGD(lr=values.pop("lr"), momentum=values.pop("momentum"))
+            tuned[name] = replace(methods[name], **values), rule  # type: ignore[type-var]
         note = (
             f"Learning rates, momentum and main parameters were tuned with {tuning['configurations']} configurations "
             f"per method, with {'one' if condition == 'slowed' else 'no'} straggler, on the virtual clock with model "
             f"{'cnn' if workers else 'small-mlp'} (seeds: {tuning['seeds']}); '(edge)' marks the edge of a grid. "
             f"{'; '.join(descriptions)}."
         )
-    except (OSError, ValueError, KeyError, TypeError) as error:
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise DataError(
             f"The tuned learning rates cannot be read from {path} ({error}). Recreate them with bench/tune_race.py."
         ) from None
@@ -49,11 +52,3 @@ def read_tuned(path: Path, methods: Mapping[str, Method], workers: int | None, c
     if nearest != workers:
         note += f" They were tuned for {nearest} workers, not for {workers}."
     return tuned, note
-
-
-def _configure(method: Any, lr: float, momentum: float, edges: list[str], **own: Any) -> tuple[Method, Rule]:
-    return replace(method, **own), SGD(lr=lr, momentum=momentum)
-
-
-def _describe(edges: list[str], **values: float) -> str:
-    return describe_values(values, edges)
