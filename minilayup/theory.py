@@ -75,14 +75,12 @@ def hogwild_staleness(workers: int, layers: int, update: str = "block") -> float
     """
     positive_int("workers", workers)
     layers = positive_int("layers", layers)
-    beta = 2.0
 
-    fractions = []
-    for layer in range(layers):  # Layer 0 is at the input. Times are in units of one forward pass.
-        read_time = layer / layers
-        update_time = 1 + beta if update == "block" else 1 + beta * (layers - layer) / layers
-        fractions.append((update_time - read_time) / (1 + beta))
-    return (workers - 1) * sum(fractions) / layers
+    # In units of one forward pass, a step takes 3, and layer k of L, counted from 0, is read at time k / L.
+    mean_read_time = (layers - 1) / (2 * layers)
+    # The backward pass visits the layers in reverse, and takes twice as long for each.
+    mean_update_time = 3 if update == "block" else 3 - 2 * mean_read_time
+    return (workers - 1) * (mean_update_time - mean_read_time) / 3
 
 
 def straggler_speed(workers: int, factor: float) -> tuple[float, float]:

@@ -5,7 +5,7 @@ MFU follows Chowdhery et al. 2022, arXiv 2204.02311, appendix B. Only matrix mul
 
 from __future__ import annotations
 
-import time
+import timeit
 from dataclasses import dataclass
 from typing import Any
 
@@ -70,16 +70,16 @@ def measured_peak(
     matrix = torch.randn(size, size).to(device, getattr(torch, numbers.removeprefix("tensor")))
     matmul: Any = torch.backends.cuda.matmul
     precision = matmul.fp32_precision
-    best = float("inf")
+
+    def multiply() -> None:
+        matrix @ matrix
+        synchronize([matrix.device])
+
     try:
         matmul.fp32_precision = "tf32" if numbers == "tensorfloat32" else precision
         with preserve_torch_state():
             torch.set_num_threads(threads)
-            for _ in range(repeats):
-                start = time.perf_counter()
-                matrix @ matrix
-                synchronize([matrix.device])
-                best = min(best, time.perf_counter() - start)
+            best = min(timeit.repeat(multiply, number=1, repeat=repeats))
     finally:
         matmul.fp32_precision = precision
     where = f"{threads} thread(s)" if device == "cpu" else device

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 
 from .timing import Unavailable
 
@@ -23,7 +24,7 @@ class NoNetwork(Unavailable):
     """The error raised when this machine cannot create a simulated network."""
 
 
-class Network:
+class Network(ExitStack):
     """A virtual switch and its hosts. Host k has the address ``10.0.0.<k + 1>``.
 
     Use it as ``with Network() as network: host = network.start(["hostname"])``. All hosts are killed on exit.
@@ -37,10 +38,11 @@ class Network:
     """
 
     def __init__(self, mbits: float | None = None, burst_kb: int = 128) -> None:
+        super().__init__()
         self.hosts: list[Host] = []
         self._mbits = mbits
         self._burst_kb = burst_kb
-        self._switch = _start_isolated(["true"])  # Never receives its line, so it keeps the namespace alive.
+        self._switch = self._start_isolated(["true"])  # Never receives its line, so it keeps the namespace alive.
         try:
             _configure(self._switch, "ip link add switch type bridge", "ip link set switch up")
         except BaseException:
@@ -49,7 +51,7 @@ class Network:
 
     def start(self, command: Sequence[str], environment: Mapping[str, str] | None = None) -> Host:
         """Run a command on a new simulated host and return its process, with stderr merged into ``stdout``."""
-        host = _start_isolated(command, environment)
+        host = self._start_isolated(command, environment)
         index = len(self.hosts)
         self.hosts.append(host)
         _configure(
@@ -79,42 +81,30 @@ class Network:
         for end, device in ((self.hosts[host], "eth0"), (self._switch, f"port{host}")):
             _configure(end, f"tc qdisc replace dev {device} root {limit}")
 
-    def close(self) -> None:
-        """Kill the processes of all simulated hosts."""
-        for process in (*self.hosts, self._switch):
-            process.kill()
-        for process in (*self.hosts, self._switch):
+    def _start_isolated(self, command: Sequence[str], environment: Mapping[str, str] | None = None) -> Host:
+        """Start a process in new namespaces. It runs ``command`` after receiving a line on stdin."""
+        try:
+            process = subprocess.Popen(
+                [*ISOLATE, *WAIT_FOR_LINK, *command],
+                env=environment,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+            )
+        except FileNotFoundError as error:
+            raise NoNetwork(
+                f"{error.filename} was not found. Simulated hosts need Linux namespaces and the util-linux tools."
+            ) from None
+
+        assert process.stdout is not None
+        first_line = process.stdout.readline()
+        if first_line != "\n":
             process.communicate()
-
-    def __enter__(self) -> Network:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
-
-
-def _start_isolated(command: Sequence[str], environment: Mapping[str, str] | None = None) -> Host:
-    """Start a process in new namespaces. It runs ``command`` after receiving a line on stdin."""
-    try:
-        process = subprocess.Popen(
-            [*ISOLATE, *WAIT_FOR_LINK, *command],
-            env=environment,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-    except FileNotFoundError as error:
-        raise NoNetwork(
-            f"{error.filename} was not found. Simulated hosts need Linux namespaces and the util-linux tools."
-        ) from None
-
-    assert process.stdout is not None
-    first_line = process.stdout.readline()
-    if first_line != "\n":
-        process.communicate()
-        raise NoNetwork(f"Cannot create Linux namespaces ({first_line.strip()}). Run as root.")
-    return process
+            raise NoNetwork(f"Cannot create Linux namespaces ({first_line.strip()}). Run as root.")
+        self.callback(process.communicate)
+        self.callback(process.kill)  # Callbacks run in reverse order.
+        return process
 
 
 def _configure(host: Host, *commands: str) -> None:
