@@ -56,6 +56,9 @@ class Finding:
     text: str
     what_follows: str
 
+    def __str__(self) -> str:
+        return f"{self.text} {self.what_follows}"
+
 
 def findings() -> list[Finding]:
     """Run all hardware and installation checks, in report order."""
@@ -77,7 +80,7 @@ def report(findings: Sequence[Finding]) -> str:
     paragraphs = [f"minilayup {__version__}", ""]
     for finding in findings:
         margin = f"{finding.state:<9}{finding.topic:<11}"
-        lines = textwrap.wrap(f"{finding.text} {finding.what_follows}", 100 - len(margin), break_on_hyphens=False)
+        lines = textwrap.wrap(str(finding), 100 - len(margin), break_on_hyphens=False)
         paragraphs.append(margin + f"\n{' ' * len(margin)}".join(lines))
     problems = sum(finding.state == "problem" for finding in findings)
     summary = f"{pluralize(problems, 'problem')} found." if problems else "No problems found."

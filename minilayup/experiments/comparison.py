@@ -447,15 +447,13 @@ class Comparison:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the comparison and all its runs as a JSON-serializable dictionary."""
-        tried = {}
-        for name, scores in self.tried.items():
-            tried[name] = {f"{lr:g}": replace_non_finite(score) for lr, score in scores.items()}
+        tried = {name: {f"{lr:g}": score for lr, score in scores.items()} for name, scores in self.tried.items()}
         return {
             "title": self.title,
             "target": self.target,
             "notes": self.notes,
             "diverged": self.diverged,
-            "tried": tried,
+            "tried": replace_non_finite(tried),
             "tuned": {name: {**best.values, "edges": list(best.edges)} for name, best in self.tuned.items()},
             "results": {name: [run.to_dict() for run in runs] for name, runs in self.results.items()},
         }

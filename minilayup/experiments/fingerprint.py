@@ -123,31 +123,32 @@ def _get_contents(value: Any) -> Any:
         return tuple(value)
     if isinstance(value, STATELESS):
         return None
-    if isinstance(value, Tensor):
-        return _get_tensor_contents(value)
-    if isinstance(value, (torch.jit.ScriptModule, torch.jit.ScriptFunction)):
-        raise TypeError("TorchScript code cannot be inspected")
-    if isinstance(value, nn.Module):
-        return type(value), _get_module_state(value)
-    if isinstance(value, CompiledForward):
-        return None  # It runs the ``forward`` of the module's class.
-    if isinstance(value, type):
-        return _get_class_contents(value)
-    if isinstance(value, types.FunctionType):
-        return _get_function_contents(value)
-    if isinstance(value, types.CodeType):
-        header = (value.co_argcount, value.co_kwonlyargcount, value.co_flags, value.co_varnames, value.co_names)
-        return repr(header), value.co_code, value.co_consts, getattr(value, "co_exceptiontable", None)
-    if isinstance(value, types.ModuleType):
-        return _get_version(value.__name__) or {k: v for k, v in vars(value).items() if not k.startswith("__")}
-    if isinstance(value, types.MethodType):
-        return value.__func__, value.__self__
-    if isinstance(value, (staticmethod, classmethod)):
-        return value.__func__
-    if isinstance(value, property):
-        return value.fget, value.fset
-    if isinstance(value, weakref.ref):
-        return value()
+    match value:
+        case Tensor():
+            return _get_tensor_contents(value)
+        case torch.jit.ScriptModule() | torch.jit.ScriptFunction():
+            raise TypeError("TorchScript code cannot be inspected")
+        case nn.Module():
+            return type(value), _get_module_state(value)
+        case CompiledForward():
+            return None  # It runs the ``forward`` of the module's class.
+        case type():
+            return _get_class_contents(value)
+        case types.FunctionType():
+            return _get_function_contents(value)
+        case types.CodeType():
+            header = (value.co_argcount, value.co_kwonlyargcount, value.co_flags, value.co_varnames, value.co_names)
+            return repr(header), value.co_code, value.co_consts, getattr(value, "co_exceptiontable", None)
+        case types.ModuleType():
+            return _get_version(value.__name__) or {k: v for k, v in vars(value).items() if not k.startswith("__")}
+        case types.MethodType():
+            return value.__func__, value.__self__
+        case staticmethod() | classmethod():
+            return value.__func__
+        case property():
+            return value.fget, value.fset
+        case weakref.ref():
+            return value()
     if type(value).__module__.startswith("networkx.") and hasattr(value, "adjacency"):
         return value.graph, dict(value.nodes), dict(value.adjacency())  # Its other attributes are filled in on use.
 

@@ -147,9 +147,7 @@ def live_activations(task: Task, model: nn.Module, data: Any, layers: str | list
     return Live(marks, changes)
 
 
-def gradient_memory(
-    model: nn.Module, loss: Tensor, update: str, cut: str | list[str] = "module"
-) -> tuple[int, list[tuple[str, str, int]]]:
+def gradient_memory(model: nn.Module, loss: Tensor, update: str) -> tuple[int, list[tuple[str, str, int]]]:
     """Run a backward pass with minilayup's gradient hooks and track gradient memory, without changing the weights.
 
     Only finished parameter gradients count, not autograd's intermediate results.
@@ -158,14 +156,11 @@ def gradient_memory(
         model: The model that computed ``loss``.
         loss: The scalar to differentiate.
         update: "layer" releases each layer's gradients once they are ready. "block" holds them until the pass ends.
-        cut: How to group parameters into layers, like ``layers`` in `minilayup.train`.
 
     Returns:
         The peak in bytes, and the events in order as ``(layer name, "ready" or "written", bytes held afterward)``.
     """
-    layers = list(trainable(model, cut))
-    names = [name for name, _, _ in layers]
-    leaves = [parameters for _, _, parameters in layers]
+    names, _, leaves = map(list, zip(*trainable(model)))
     live_bytes = 0
     peak = 0
     events = []

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -106,13 +106,13 @@ def in_flight(trace: Trace, start: float, end: float) -> dict[int, float]:
 def shares(spans: list[tuple[float, float]], first: float, last: float) -> dict[int, float]:
     """Return ``{n: fraction of the time from first to last that exactly n of the (start, end) spans cover}``."""
     edges = sorted([(start, 1) for start, _ in spans] + [(end, -1) for _, end in spans])
-    durations: dict[int, float] = {}
+    durations: defaultdict[int, float] = defaultdict(float)
     active = 0
     previous_time = first
     for time, change in edges:
         time = min(max(time, first), last)
         if time > previous_time:
-            durations[active] = durations.get(active, 0.0) + (time - previous_time)
+            durations[active] += time - previous_time
             previous_time = time
         active += change
     return {count: seconds / (last - first) for count, seconds in durations.items()}

@@ -87,13 +87,14 @@ def check_method(
     model: Callable[[], nn.Module] = make_mlp,
     engine: str | Engine = "threads",
     autocast: str | None = None,
-    rule: rules.Rule | None = None,
+    **overrides: Any,
 ) -> Outcome:
-    """Compare a run on ``devices`` with a float32 run on the CPU and the virtual clock."""
+    """Compare a run on ``devices`` with a float32 run on the CPU and the virtual clock.
+
+    ``overrides`` are arguments of `train` for both runs.
+    """
     task = make_task(model)
-    options = SHORT_RUN if tolerance == ROUNDING else SMALL_STEPS
-    if rule is not None:
-        options = {**options, "rule": rule}
+    options = (SHORT_RUN if tolerance == ROUNDING else SMALL_STEPS) | overrides
     reference = SyncSGD(method.workers) if isinstance(method, DDP) else method
     expected = _train(task, reference, engine="virtual", **options)
     actual = _train(task, method, devices=devices, engine=engine, autocast=autocast, **options)

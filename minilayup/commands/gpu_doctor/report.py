@@ -16,7 +16,7 @@ from ...runtime.gpu.simulated import is_simulated
 from ...trainer.config.devices import describe_cpu_build
 from .checks import DDP_SPEED, PLAIN_LOOP_SPEED
 from .outcome import Outcome, Status
-from .redaction import Redactor
+from .redaction import redact
 from .speed import select_workload
 
 # The only environment variables that the file lists.
@@ -75,7 +75,6 @@ class Report:
 
     def write(self, path: Path) -> None:
         """Write the report as JSON, without personal data."""
-        redact = Redactor()
         table = self.tabulate_speed()
         content = {
             "summary": self.summarize(),

@@ -18,7 +18,6 @@ from ...experiments.benchmarks.plain_loop import WORKLOADS, Workload, time_plain
 from ...methods import Method
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.gpu.streams import get_device_module
-from ...trainer.train import Engine
 from .outcome import Outcome, check_complete
 
 WORKLOAD = replace(WORKLOADS["resnet18"], batch_size=64, steps=72)
@@ -43,16 +42,14 @@ def measure_plain_loop(devices: list[str]) -> Outcome:
     return _summarize(steps * workload.batch_size / seconds, before, [_read_peaks(devices)])
 
 
-def measure_method(devices: list[str], *, method: Method, engine: str | Engine, trace: bool = True) -> Outcome:
+def measure_method(devices: list[str], *, method: Method, **options: Any) -> Outcome:
     """Measure a `train` call. Its peak memory on a GPU is the sum of the peaks of all its processes."""
     workload = select_workload(devices)
     task = workload.make_task()
     before = _reset_peaks(devices)
     with tempfile.TemporaryDirectory() as folder:
         task = replace(task, loss=PeakRecordingLoss(task.loss, devices, Path(folder)))
-        result = train_workload(
-            task, workload, method=method, engine=engine, devices=devices, evaluations=PARTS, trace=trace
-        )
+        result = train_workload(task, workload, method=method, devices=devices, evaluations=PARTS, **options)
         check_complete(result)
         peaks = [json.loads(path.read_text(encoding="utf-8")) for path in Path(folder).iterdir()]
 

@@ -38,9 +38,9 @@ def find_devices() -> Outcome:
     finding = check_gpu()
     values = {"usable": usable}
     if finding.state == "problem":
-        return Outcome("failed", f"{finding.text} {finding.what_follows}", values)
+        return Outcome("failed", str(finding), values)
     if not usable:
-        return Outcome("skipped", f"{finding.text} {finding.what_follows}", values)
+        return Outcome("skipped", str(finding), values)
     return Outcome("passed", finding.text, values)
 
 

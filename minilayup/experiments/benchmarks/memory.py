@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 import torch
 
 from ...methods import PDASGD, SGD
 from ...models import gpt
-from ...task import Task
 from ...weights.memory import count_bytes
 from ...weights.replica import trainable
 from ..footprint import footprint
@@ -24,8 +24,8 @@ def measure_gradient_memory(pairs: int) -> BenchmarkResult:
     """
     base = make_task("gpt")
     test = base.test.batch(torch.arange(BATCH_SIZE))  # The score is irrelevant, so keep evaluation cheap.
-    untied = Task(base.model, base.train, test, base.loss)
-    tied = Task(partial(gpt, tied=True), base.train, test, base.loss)
+    untied = replace(base, test=test)
+    tied = replace(untied, model=partial(gpt, tied=True))
     largest_layer = max(count_bytes(parameters) for _, _, parameters in trainable(untied.model()))
 
     measure = partial(footprint, samples=3 * BATCH_SIZE, batch_size=BATCH_SIZE)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib.util import find_spec
+from typing import Any
 
 import torch
 from torch import nn
@@ -18,7 +19,7 @@ from ...methods import DDP, SGD, LayUp, Method
 from ...runtime.gpu.streams import synchronize
 from ...tasks import Task, python_source
 from ...trainer.results.result import Result
-from ...trainer.train import Engine, train
+from ...trainer.train import train
 from .timing import BenchmarkResult, alternate, divide, make_image_task, take_plain_step
 
 MAX_PAIRS = 5  # Each timing takes seconds.
@@ -73,17 +74,8 @@ def time_plain_loop(task: Task, workload: Workload, *, threads: int, device: str
     return time.perf_counter() - start
 
 
-def train_workload(
-    task: Task,
-    workload: Workload,
-    *,
-    method: Method,
-    engine: str | Engine,
-    devices: Sequence[str] | None = None,
-    evaluations: int = 1,
-    trace: bool = True,
-) -> Result:
-    """Train with default settings, which include tracing."""
+def train_workload(task: Task, workload: Workload, method: Method, evaluations: int = 1, **options: Any) -> Result:
+    """Train a workload. ``options`` are passed to `train`, whose defaults include tracing."""
     _, rule_class, arguments = OPTIMIZERS[workload.optimizer]
     samples = workload.steps * workload.batch_size
     return train(
@@ -92,11 +84,9 @@ def train_workload(
         samples=samples,
         batch_size=workload.batch_size,
         rule=rule_class(**arguments),
-        engine=engine,
-        devices=devices,
         evaluate_every=samples // evaluations,
         progress=False,
-        trace=trace,
+        **options,
     )
 
 
