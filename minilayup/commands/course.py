@@ -9,7 +9,6 @@ import json
 import os
 from collections.abc import Iterable
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -226,13 +225,14 @@ def grade(
     from ..course.grading.confirmation import close_surpassed, confirm_grades
     from ..course.grading.download import match_download
     from ..course.grading.gradebook import Gradebook, lock_folder
-    from ..course.grading.parameters import read_parameters, select_parameters
+    from ..course.grading.parameters import read_parameters
     from ..course.grading.records import StudentRecord
     from ..course.grading.report import write_results, write_tables
-    from ..course.grading.results import finalize_results
+    from ..course.grading.results import ClassResults, finalize_results
     from ..course.grading.roster import load_roster
-    from ..course.grading.runner import Settings, grade_download
+    from ..course.grading.runner import grade_download
     from ..course.grading.sandbox import Limits
+    from ..course.grading.settings import Settings
     from ..course.grading.summary import (
         describe_matches,
         describe_open_items,
@@ -251,21 +251,18 @@ def grade(
         lessons = [choose("lesson", number, LESSONS) for number in lesson or []]
         if confirm and again:
             raise ArgumentError("--again would reopen the grades that --confirm accepts. Pass one after the other.")
-        settings = Settings(Limits(seconds, memory, not unconfined), jobs, again, lessons=lessons, key=key or "")
-        if numbers is not None:
-            shared = read_parameters(numbers)
-            if key:
-                typer.echo("Warning: the key has no effect, because --numbers applies to all students.", err=True)
-            settings = replace(settings, key="", numbers=lambda _, lesson: select_parameters(shared, lesson))
+        shared = read_parameters(numbers) if numbers else None
+        if numbers and key:
+            typer.echo("Warning: the key has no effect, because --numbers applies to all students.", err=True)
+            key = None
+        settings = Settings(Limits(seconds, memory, not unconfined), jobs, again, shared, lessons, key or "")
         class_list = load_roster(roster) if roster else None
 
         out = output_folder(out)
         stack.enter_context(lock_folder(out))
         book = Gradebook(out)
         excluded = [file for file in (roster, numbers) if file is not None]
-        download = stack.enter_context(
-            match_download(folder, book, class_list, lessons, settings.key, again, excluded, numbers is not None)
-        )
+        download = stack.enter_context(match_download(folder, book, settings, class_list, excluded))
         _echo_lines(describe_matches(download, book, class_list))
         _echo_lines(confirm_grades(book, download.resolutions, confirm or [], lessons or LESSONS))
 
@@ -273,15 +270,14 @@ def grade(
         try:
             records = grade_download(download, book, settings, on_graded)
         except KeyboardInterrupt:
-            write_tables(book)
+            write_tables(out, ClassResults(book, download.enrollment))
             typer.echo(f"\nInterrupted. Completed grades are saved in {out}. Rerun the command to resume.")
             raise
 
         _echo_lines(close_surpassed(book, download.resolutions))
         regraded = {number for record in records for number in record.best} if again else set()
-        results = finalize_results(book, download.resolutions.enrollment, regraded)
-        # Importing canvas.csv could clear the grades of other weeks, so the summary names only the weekly files.
-        files = [file for file in write_results(out, results) if file.name != "canvas.csv"]
+        results = finalize_results(book, download.enrollment, regraded)
+        files = write_results(out, results)
 
         if sum(record.has_parameter_mismatch() for record in records) > len(records) / 2:
             typer.echo(
@@ -289,14 +285,13 @@ def grade(
                 "Check that --numbers or --key (MINILAYUP_KEY) and --roster match the export."
             )
         num_graded = len({record.identity for record in records if not record.is_pending})
-        typer.echo(
-            f"\nStudents: {num_graded} graded, {results.count_authors()} in all. Wrote {', '.join(map(str, files))}"
-        )
+        num_authors = len({record.identity for record in results.submissions if record.identity})
+        typer.echo(f"\nStudents: {num_graded} graded, {num_authors} in all. Wrote {', '.join(map(str, files))}")
         _echo_lines(describe_weekly_files(download, book))
         _echo_lines(describe_open_items(download, book, results))
         _echo_lines(describe_wrong_maximum(download, results, class_list, lessons))
         pending = {record.key for record in book if record.is_pending}
-        if any(match.reason or match.record.key in pending for _, match in download.matches):
+        if any(match.reason or match.record.key in pending for match in download.matches):
             raise typer.Exit(1)
 
 

@@ -26,7 +26,7 @@ def confirm_grades(
     Raises:
         ArgumentError: Before any change, if a name or ID does not fit exactly one student.
     """
-    authors = [(author, record) for record in book if (author := resolutions.find_author(record))]
+    authors = resolutions.list_authored(book)
     chosen: set[Student] = set()
     for reference in references:
         students = {author for author, record in authors if reference in (record.student, "all")}
@@ -41,8 +41,8 @@ def confirm_grades(
 
 def close_surpassed(book: Gradebook, resolutions: Resolutions) -> Iterator[str]:
     """Close the open grades whose authors already have all points from another notebook, and yield a line on each."""
-    final: Counter[tuple[Student | None, str]] = Counter()
-    authors = [(author, record) for record in book if (author := resolutions.find_author(record))]
+    authors = resolutions.list_authored(book)
+    final: Counter[tuple[Student, str]] = Counter()
     for author, record in authors:
         for notebook in record.books:
             if notebook.digest and not notebook.is_open:  # An open regrade puts the earlier points in doubt.

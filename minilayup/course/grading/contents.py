@@ -7,7 +7,6 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 from .files import check_size, list_files, unpack
@@ -38,9 +37,9 @@ class Contents:
         self._origins: dict[Path, str] = {}  # For each file, the name of the submitted file that it is or came from.
         self._num_bytes = 0
 
-        skipped: list[str] = []
+        files, skipped = submission.list_files()
         try:
-            for name, file in submission.list_files(skipped):
+            for name, file in files:
                 self._add(file, origin=name)
         except Unreadable as error:
             self._origins.clear()
@@ -76,7 +75,7 @@ class Contents:
         # Jupyter's backup copies count only if no other notebook was submitted.
         for file in [file for file in candidates if ".ipynb_checkpoints" not in file.parts] or candidates:
             try:
-                self.notebooks.append(replace(read_notebook(file), origin=self._origins[file]))
+                self.notebooks.append(read_notebook(file, origin=self._origins[file]))
             except Unreadable as error:
                 self._report(f"{file.name} cannot be graded", error)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -17,12 +17,13 @@ from .gradebook import Gradebook
 from .labels import CANVAS, MOODLE
 from .matching import Match, Matcher
 from .migration import open_enrollment
-from .notebook import SEED_VERSION, Notebook, Unreadable
+from .notebook import Notebook, Unreadable
 from .parameters import derive_parameters
-from .records import StudentRecord, join_assignment, split_assignment
-from .resolutions import Question, Resolutions, list_keys, normalize_key
+from .records import StudentRecord, find_main_assignment, join_assignment, list_lessons
+from .resolutions import Resolutions, list_keys, normalize_key
 from .roster import Roster
 from .roster_update import RosterUpdate, update_roster
+from .settings import Settings
 from .submissions import Submission, open_download
 from .text import to_printable
 
@@ -34,32 +35,34 @@ class Download:
     """The submissions of a download, matched to students.
 
     Attributes:
-        matches: Each submission with its match.
-        resolutions: The instructor's decisions, and through them the enrollment.
-        update: The changes that the roster made, or None if no roster was passed.
+        submissions: The submissions.
+        matches: The match for each of them.
+        enrollment: The class.
+        resolutions: The instructor's decisions.
+        update: The changes that the roster made, if one was passed.
         is_worksheet_used: Whether the roster's participant numbers belong to this download.
         is_other_lesson: Whether hardly any notebook belongs to the selected lessons.
         withdrawn: The records that were waiting to be graded, but whose files have been renamed or removed.
     """
 
-    matches: list[tuple[Submission, Match]]
+    submissions: list[Submission]
+    matches: list[Match]
+    enrollment: Enrollment
     resolutions: Resolutions
-    update: RosterUpdate | None
+    update: RosterUpdate
     is_worksheet_used: bool
     is_other_lesson: bool
     withdrawn: list[StudentRecord]
 
+    @property
+    def lessons(self) -> set[str]:
+        """The lessons of the submissions' assignments."""
+        return list_lessons(match.record for match in self.matches)
+
 
 @contextmanager
 def match_download(
-    path: Path,
-    book: Gradebook,
-    roster: Roster | None = None,
-    lessons: Sequence[str] = (),
-    key: str = "",
-    again: bool = False,
-    excluded: Collection[Path] = (),
-    has_numbers: bool = False,
+    path: Path, book: Gradebook, settings: Settings, roster: Roster | None = None, excluded: Collection[Path] = ()
 ) -> Iterator[Download]:
     """Match the submissions at ``path`` to students, and keep their files available inside the block.
 
@@ -68,46 +71,41 @@ def match_download(
     Args:
         path: A folder or zip archive.
         book: The grade book.
+        settings: The options of the run.
         roster: A new roster. None keeps the stored one.
-        lessons: The lessons to grade. Defaults to all.
-        key: The secret that individual handouts were exported with, or "".
-        again: Whether ``lessons`` may replace those that a Moodle assignment had before.
         excluded: Files in the folder that are not submissions.
-        has_numbers: Whether the instructor has passed the exercise parameters for the whole class.
 
     Raises:
         ArgumentError: If there are no submissions, a file of the grade book cannot be read, or the key, the
             parameters or the lessons are needed but missing or wrong. No result or student has changed then.
     """
+    lessons = settings.lessons
     enrollment, adopted = open_enrollment(book)
-    classes = [enrollment, Enrollment(roster.entries if roster else ())]
+    listed = Enrollment(roster.entries if roster else ())
 
     def is_known(name: str) -> bool:
-        return any(students.find_by_label(name) for students in classes)
+        return bool(enrollment.find_by_label(name) or listed.find_by_label(name))
 
     with open_download(path, is_known, [*excluded, book.folder]) as submissions:
         source = to_printable(os.path.relpath(path.resolve(), book.folder.resolve()))
         found = [_preview(submission) for submission in submissions]
-        selected = [[notebook for notebook in own if not lessons or notebook.lesson in lessons] for own in found]
+        selected = [[notebook for notebook in own if settings.is_selected(notebook.lesson)] for own in found]
         # After a mistaken --lesson, Moodle's numbers for another assignment must not be stored for these lessons.
         is_other_lesson = 4 * sum(map(bool, selected)) < sum(map(bool, found))
         assignments = [""] * len(found) if is_other_lesson else _detect_assignments(submissions, selected, lessons)
         records = _describe_all(submissions, assignments, source)
-        main_assignment = Counter(filter(None, assignments)).most_common(1)
-        assignment = main_assignment[0][0] if main_assignment else join_assignment(lessons)
+        assignment = find_main_assignment(assignments, default=join_assignment(lessons))
 
-        update = None
-        if roster is not None:
-            update = update_roster(enrollment, roster.entries, participants=enrollment.accounts.get(assignment))
+        update = update_roster(enrollment, roster.entries, assignment) if roster else RosterUpdate()
         resolutions = Resolutions(book.folder, enrollment)
-        worksheet = update.worksheet if update else {}
-        matcher = Matcher(resolutions, book.list_with(adopted), worksheet, may_shrink=again and bool(lessons))
+        earlier = book.records | {record.key: record for record in adopted}
+        matcher = Matcher(resolutions, earlier.values(), update.worksheet, may_shrink=settings.again and bool(lessons))
         matches = matcher.match(records)
-        if key:
-            _check_handouts(matches, selected, key, resolutions)
+        if settings.key:
+            _check_handouts(matches, selected, settings.key, resolutions)
         else:
             notebooks = [notebook for match, own in zip(matches, selected) if match.student for notebook in own]
-            _check_without_key(notebooks, has_numbers, enrollment)
+            _check_without_key(notebooks, settings.numbers is not None, enrollment)
         for match in matches:
             _question_unlisted(match, resolutions)
             if not match.record.assignment and not is_other_lesson:  # It has no readable notebook.
@@ -119,15 +117,17 @@ def match_download(
         book.write(adopted)
         withdrawn = _withdraw_replaced(book, [match.record for match in matches])
         _save_unmatched(book, matches, resolutions)
-        pairs = list(zip(submissions, matches))
-        yield Download(pairs, resolutions, update, matcher.participants.is_worksheet_used, is_other_lesson, withdrawn)
+        is_worksheet_used = matcher.participants.is_worksheet_used
+        yield Download(
+            submissions, matches, enrollment, resolutions, update, is_worksheet_used, is_other_lesson, withdrawn
+        )
 
 
 def _preview(submission: Submission) -> list[Notebook]:
     """Return a submission's notebooks without their cells, which would take too much memory for a whole class."""
     # Grading opens the submission again, and then reports the error and schedules a retry.
     with suppress(Exception), open_submission(submission) as contents:
-        return [replace(notebook, code=[], outputs="") for notebook in contents.notebooks]
+        return [replace(notebook, code=[], outputs=[]) for notebook in contents.notebooks]
     return []
 
 
@@ -173,8 +173,7 @@ def _describe(submission: Submission, assignment: str, source: str) -> StudentRe
     """Return a submission's record without results."""
     names = [path.name for path in submission.paths]
     try:
-        skipped: list[str] = []
-        files = submission.list_files(skipped)
+        files, skipped = submission.list_files()
         names = [name for name, _ in files] + skipped
         check_size(sum(file.stat().st_size for _, file in files), len(files))
         fingerprint = hash_files("".join(skipped), files)
@@ -228,7 +227,7 @@ def _check_handouts(
 
 def _check_without_key(notebooks: Sequence[Notebook], has_numbers: bool, enrollment: Enrollment) -> None:
     """Raise an `ArgumentError` if the notebooks need a key or parameters that the instructor has not passed."""
-    if individual := [notebook.origin for notebook in notebooks if notebook.seed_version == SEED_VERSION]:
+    if individual := [notebook.origin for notebook in notebooks if notebook.is_individual]:
         raise ArgumentError(
             f"{individual[0]!r} is an individual handout, so nothing was graded. Pass the key of its export with --key "
             "or MINILAYUP_KEY, and no --numbers. If it is from another course, remove it from the download."
@@ -254,10 +253,10 @@ def _question_unlisted(match: Match, resolutions: Resolutions) -> None:
     """Reject a match to a student who was taken from a file name before there was a roster, and is not on it."""
     enrollment = resolutions.enrollment
     student = match.student
-    if student is None or student.seeds or not enrollment.has_roster or resolutions.is_confirmed(student):
+    if student is None or student.seeds or not enrollment.enrolled or resolutions.is_confirmed(student):
         return
     if match.record.platform != CANVAS or not enrollment.has_canvas_ids:
-        similar = [enrollment.students[id] for id in enrollment.names.suggest(match.record.name, excluded=student.id)]
+        similar = enrollment.names.suggest(match.record.name, excluded=student)
         match.reject("the author is not on the roster", similar, is_name_ambiguous=False)
 
 
@@ -266,8 +265,7 @@ def _withdraw_replaced(book: Gradebook, records: Sequence[StudentRecord]) -> lis
     keys = {record.key for record in records}
     sources = {record.source for record in records}
     labels = {(record.student, record.assignment) for record in records if record.platform}
-    lessons = {lesson for record in records for lesson in split_assignment(record.assignment)}
-
+    lessons = list_lessons(records)
     files = {(record.student, *record.files) for record in records}
 
     def is_replaced(record: StudentRecord) -> bool:
@@ -275,12 +273,12 @@ def _withdraw_replaced(book: Gradebook, records: Sequence[StudentRecord]) -> lis
             return False
         if record.status == "failed" and not record.assignment:  # It may be from any week.
             return record.source in sources and (record.student, *record.files) in files
-        is_same_source = record.source in sources and lessons.issuperset(split_assignment(record.assignment))
+        is_same_source = record.source in sources and record.lessons <= lessons
         return is_same_source or (record.student, record.assignment) in labels
 
     replaced = [record for record in book if record.is_pending and record.key not in keys and is_replaced(record)]
     book.remove(record for record in replaced if not record.books)
-    book.write(replace(record, status="graded", notes=[]) for record in replaced if record.books)
+    book.write([replace(record, status="graded", notes=[]) for record in replaced if record.books])
     present = {record.student for record in records}
     return [record for record in replaced if record.student not in present]
 
@@ -289,13 +287,21 @@ def _save_unmatched(book: Gradebook, matches: Sequence[Match], resolutions: Reso
     """Store the unmatched and the ignored submissions, and ask the instructor about the former."""
     changed = []
     questions = []
-    for match in (match for match in matches if match.student is None):
-        previous = book.find(*match.record.key)
+    for match in matches:
+        if match.student is not None:
+            continue
+        previous = book.records.get(match.record.key)
         if not match.reason:
             record = replace(previous or match.record, status="ignored", candidates=[])
         else:
-            file = next(iter(match.record.files), match.record.student)
-            questions.append(Question(match.key, match.candidates, match.reason, file))
+            questions.append(
+                {
+                    "submission": match.key,
+                    "candidates": " / ".join(map(str, match.candidates)),
+                    "reason": match.reason,
+                    "file": next(iter(match.record.files), match.record.student),
+                }
+            )
             author = resolutions.find_author(previous) if previous else None
             if author is not None and not (author.is_enrolled and resolutions.is_open(match.record)):
                 continue  # Only a cleared answer takes a result away from its author.

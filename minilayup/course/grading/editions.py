@@ -6,9 +6,10 @@ A later edition of a lesson adds exercises, which must not change the totals of 
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from statistics import multimode
 
 from ..._version import __version__
 from ..exercise import Exercise
@@ -18,11 +19,10 @@ STATED_RELEASE = re.compile(r"This notebook needs minilayup (\d+)\.(\d+)")  # Fr
 LAST_FOR_ALL_HANDOUTS = (0, 12, 3)  # This release also grades the handouts of all earlier ones.
 
 
-def find_exercises(lesson: str, cells: Sequence[str]) -> dict[str, Exercise]:
+def find_exercises(lesson: str, cells: Sequence[str]) -> Mapping[str, Exercise]:
     """Return the exercises of the latest edition that a notebook's code cells mention, by ID."""
-    exercises = get_exercises(lesson)
-    editions = [exercise.edition for id, exercise in exercises.items() if is_mentioned(id, cells)]
-    return {id: exercise for id, exercise in exercises.items() if exercise.edition <= max(editions, default=1)}
+    editions = [exercise.edition for id, exercise in get_exercises(lesson).items() if is_mentioned(id, cells)]
+    return get_exercises(lesson, max(editions, default=1))
 
 
 def is_mentioned(id: str, cells: Iterable[str]) -> bool:
@@ -42,30 +42,30 @@ def find_other_release(cells: Sequence[str]) -> str | None:
     return ".".join(map(str, max(tuple(map(int, stated)), LAST_FOR_ALL_HANDOUTS)))
 
 
-def choose_editions(records: Iterable[StudentRecord]) -> dict[str, int]:
-    """Return the edition that most students submitted, for each submitted lesson. The earlier edition wins a tie."""
-    counts: defaultdict[str, Counter[int]] = defaultdict(Counter)
+def choose_editions(records: Iterable[StudentRecord], reported: Mapping[str, int]) -> dict[str, int]:
+    """Return the edition that most students submitted, for each submitted lesson. The earlier edition wins a tie.
+
+    It is never earlier than the one that was ``reported`` for the lesson, because that would take points away.
+    """
+    submitted = defaultdict(list)
     for record in records:
         for lesson, best in record.confirm().best.items():
-            counts[lesson][best.edition] += 1
-    return {lesson: max(sorted(counts[lesson]), key=counts[lesson].__getitem__) for lesson in sorted(counts)}
+            submitted[lesson].append(best.edition)
+    return {lesson: max(min(multimode(submitted[lesson])), reported.get(lesson, 1)) for lesson in sorted(submitted)}
 
 
 def apply_editions(record: StudentRecord, editions: Mapping[str, int]) -> StudentRecord:
-    """Return a student's record with verdicts for exactly the exercises of the editions that the class uses."""
-    return replace(record, books=[_apply_edition(book, editions.get(book.lesson, 1)) for book in record.books])
+    """Return a student's record with verdicts for exactly the exercises of these lessons and editions."""
+    books = [_apply_edition(book, editions[book.lesson]) for book in record.books if book.lesson in editions]
+    return replace(record, books=books)
 
 
 def _apply_edition(book: GradedNotebook, edition: int) -> GradedNotebook:
     if book.edition == edition:
         return book
 
-    exercises = get_exercises(book.lesson)
-    verdicts = {
-        id: book.verdicts.get(id, exercise.grade(...))
-        for id, exercise in exercises.items()
-        if exercise.edition <= edition
-    }
+    exercises = get_exercises(book.lesson, edition)
+    verdicts = {id: book.verdicts.get(id, exercise.grade(...)) for id, exercise in exercises.items()}
     differing = ", ".join(sorted(verdicts.keys() ^ book.verdicts.keys()))
     if book.edition > edition:
         note = f"exercise {differing} does not count, because the handout that most of the class submitted lacks it"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import uuid
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
@@ -16,9 +16,10 @@ from .names import NameIndex, split_plain_words, split_words
 from .parameters import derive_legacy_seed
 from .records import split_assignment
 from .roster import Entry, normalize_id
-from .tables import replace_atomically
+from .tables import write_atomically
 
 FILE = "students.json"
+STORED_ATTRIBUTES = ("accounts", "assignment", "editions", "parameter_options", "enforced_lessons")
 
 
 @dataclass(eq=False)
@@ -87,7 +88,7 @@ class Enrollment:
         parameter_options: Those of "--key" and "--numbers" that a run has used. Their values are not stored.
         enforced_lessons: The lessons that have been graded with one of these options.
         names: An index of the students' names.
-        has_roster: Whether a roster has been passed.
+        enrolled: The students on the latest roster. It is empty until a roster has been passed.
         has_canvas_ids: Whether every student on the roster has a Canvas ID.
     """
 
@@ -106,13 +107,12 @@ class Enrollment:
 
     def reindex(self) -> None:
         """Rebuild the lookup tables after the students' attributes have changed."""
-        self.names = NameIndex()
+        self.names: NameIndex[Student] = NameIndex()
         self._by_id: dict[tuple[str, str], Student] = {}
         self._by_handle: defaultdict[str, list[Student]] = defaultdict(list)
         self._by_description: dict[tuple[str, ...], Student] = {}
-        enrolled = [student for student in self.students.values() if student.is_enrolled]
-        self.has_roster = bool(enrolled)
-        self.has_canvas_ids = self.has_roster and all(CANVAS in student.ids for student in enrolled)
+        self.enrolled = [student for student in self.students.values() if student.is_enrolled]
+        self.has_canvas_ids = bool(self.enrolled) and all(CANVAS in student.ids for student in self.enrolled)
         for student in reversed(self.students.values()):  # An enrolled student wins if an ID was reassigned.
             self._by_id |= {(system, normalize_id(id)): student for system, id in student.ids.items()}
         for student in self.students.values():
@@ -120,7 +120,7 @@ class Enrollment:
 
     def _index(self, student: Student) -> None:
         for name in student.names:
-            self.names.add(name, student.id)
+            self.names.add(name, student)
         self._by_description[split_words(str(student))] = student
         # A platform's ID is left out, because a number that stands alone does not say which system it belongs to.
         handles = [id for system, id in student.ids.items() if system != CANVAS]
@@ -136,41 +136,36 @@ class Enrollment:
 
     def add_name(self, student: Student, name: str) -> None:
         """Record another name of a student."""
-        if student.id not in self.names.find(name, is_exact=False):
+        if student not in self.names.find(name, is_exact=False):
             student.names.append(name)
-            self.names.add(name, student.id)
+            self.names.add(name, student)
 
     def get_by_id(self, system: str, id: str) -> Student | None:
-        """Return the student who has this ID in one of the `ID_SYSTEMS`, or None."""
-        student = self._by_id.get((system, normalize_id(id)))
-        if student is None and system == CANVAS:
-            return self.students.get(self.accounts[CANVAS].get(id, ""))
-        return student
-
-    def find_by_name(self, name: str, is_exact: bool = True) -> list[Student]:
-        """Return the students who have or had this name. See `NameIndex.find`."""
-        return [self.students[id] for id in self.names.find(name, is_exact)]
+        """Return the student who has this ID in one of the `ID_SYSTEMS` or of the `accounts`, or None."""
+        account = self.accounts.get(system, {}).get(id, "")
+        return self._by_id.get((system, normalize_id(id))) or self.students.get(account)
 
     def find_by_label(self, label: str, is_file: bool = False) -> list[Student]:
         """Return the students that a label typed by a person may mean: a name, an ID, or a name with a number."""
         for text in dict.fromkeys([label, strip_generic_words(label, is_file)]):
             # People omit accents, so "Jose" may also be José.
-            students = self.find_by_name(text, is_exact=not text.isascii())
+            students = self.names.find(text, is_exact=not text.isascii())
             if holders := self._by_handle.get(normalize_id(text)):  # One Anna's login may be another's first name.
-                students += holders + [self.students[id] for id in self.names.find_partial(text) if text.isalpha()]
+                students += holders + (self.names.find_partial(text) if text.isalpha() else [])
             if students := students or self._find_by_name_and_number(text):
                 return list(dict.fromkeys(students))
         return []
 
     def _find_by_name_and_number(self, label: str) -> list[Student]:
         words = split_words(label)
-        if words in self._by_description:
-            return [self._by_description[words]]
+        if described := self._by_description.get(words):
+            return [described]
         for cut in range(1, min(len(words), 8)):
-            for name, number in ((words[:-cut], words[-cut:]), (words[cut:], words[:cut])):
-                students = self.find_by_name(" ".join(name), is_exact=False)
-                holder = self.get_by_id("number", " ".join(number))
-                if holder is not None and set(split_plain_words(" ".join(name))) < set(split_plain_words(holder.name)):
+            for parts in ((words[:-cut], words[-cut:]), (words[cut:], words[:cut])):
+                name, number = map(" ".join, parts)
+                students = self.names.find(name, is_exact=False)
+                holder = self.get_by_id("number", number)
+                if holder is not None and set(split_plain_words(name)) < set(split_plain_words(holder.name)):
                     students.append(holder)  # A part of the name suffices next to the student number.
                 if matches := [student for student in students if _has_number(student, number)]:
                     return matches
@@ -178,40 +173,28 @@ class Enrollment:
 
     def find_by_reference(self, text: str) -> list[Student]:
         """Return the students that the instructor may mean. Unlike a label, the text can be a bare Canvas ID."""
-        if split_words(text) in self._by_description:
-            return [self._by_description[split_words(text)]]
+        if described := self._by_description.get(split_words(text)):
+            return [described]
         students = [self.get_by_id(CANVAS, text.strip()), self.students.get(text.strip(" #"))]
-        students += self.find_by_name(text) or self.find_by_label(text)
+        students += self.names.find(text) or self.find_by_label(text)
         return list(dict.fromkeys(filter(None, students)))
 
-    def list_platform_ids(self, system: str) -> dict[str, str]:
-        """Map each student's ID to the ID that a platform's import needs. The roster's takes precedence."""
-        numbers = {id: number for number, id in self.accounts.get(system, {}).items()}
-        if system != CANVAS:
-            return numbers
-        numbers = {id: number for id, number in numbers.items() if (CANVAS, normalize_id(number)) not in self._by_id}
-        return numbers | {
-            student.id: student.ids[CANVAS] for student in self.students.values() if CANVAS in student.ids
-        }
+    def list_platform_ids(self, system: str) -> dict[Student, str]:
+        """Map each student to the ID that a platform's import needs. The roster's takes precedence."""
+        learned = {self.students[id]: number for number, id in self.accounts[system].items()}
+        numbers = {student: id for student, id in learned.items() if (system, normalize_id(id)) not in self._by_id}
+        return numbers | {student: student.ids[system] for student in self.students.values() if system in student.ids}
 
     def find_assignments(self, assignment: str) -> list[str]:
         """Return the known Moodle assignments that equal this one or share a lesson with it."""
-        lessons = set(split_assignment(assignment))
-        return [other for other in self.accounts if other == assignment or lessons & set(split_assignment(other))]
+        lessons = split_assignment(assignment)
+        return [other for other in self.accounts if other == assignment or lessons & split_assignment(other)]
 
     def save(self, folder: Path) -> None:
         """Write the enrollment into a grade book's folder."""
-        state = {
-            "format": FORMAT,
-            "students": [asdict(student) for student in self.students.values()],
-            "accounts": self.accounts,
-            "assignment": self.assignment,
-            "editions": self.editions,
-            "parameter_options": self.parameter_options,
-            "enforced_lessons": self.enforced_lessons,
-        }
-        with replace_atomically(folder / FILE) as temporary:
-            temporary.write_text(json.dumps(state, ensure_ascii=False), encoding="utf-8")
+        state = {"format": FORMAT, "students": [asdict(student) for student in self.students.values()]}
+        state |= {name: getattr(self, name) for name in STORED_ATTRIBUTES}
+        write_atomically(folder / FILE, json.dumps(state, ensure_ascii=False).encode())
 
     @classmethod
     def load(cls, folder: Path) -> Enrollment:
@@ -223,14 +206,11 @@ class Enrollment:
         file = folder / FILE
         enrollment = cls()
         try:
-            state = json.loads(file.read_bytes())
+            state = {"parameter_options": [], "enforced_lessons": []} | json.loads(file.read_bytes())
             check_format(file, state["format"])
             enrollment.students = {fields["id"]: Student(**fields) for fields in state["students"]}
-            enrollment.accounts = state["accounts"]
-            enrollment.assignment = state["assignment"]
-            enrollment.editions = state["editions"]
-            enrollment.parameter_options = state.get("parameter_options", [])
-            enrollment.enforced_lessons = state.get("enforced_lessons", [])
+            for name in STORED_ATTRIBUTES:
+                setattr(enrollment, name, state[name])
         except ArgumentError:
             raise
         except (ValueError, TypeError, KeyError) as error:
@@ -247,9 +227,9 @@ def make_id() -> str:
     return f"s{uuid.uuid4().hex[:11]}"
 
 
-def _has_number(student: Student, words: Sequence[str]) -> bool:
-    def normalize(words: Iterable[str]) -> list[str]:
-        return [normalize_id(word) for word in normalize_id(" ".join(words)).split()]
+def _has_number(student: Student, number: str) -> bool:
+    def normalize(id: str) -> list[str]:
+        return [normalize_id(word) for word in normalize_id(" ".join(split_words(id))).split()]
 
     ids = [*student.numbers, *student.ids.values(), *student.names]  # The names include further ID columns.
-    return any(normalize(split_words(id)) == normalize(words) for id in ids)
+    return normalize(number) in map(normalize, ids)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import textwrap
-from collections.abc import Collection
+from collections.abc import Mapping
 
 from ..lesson import LESSONS
 from .records import StudentRecord, count_max_points, get_exercises
 
 
-def format_feedback(record: StudentRecord, lessons: Collection[str]) -> str:
+def format_feedback(record: StudentRecord, lessons: Mapping[str, int]) -> str:
     """Format a student's points, the grader's remarks and the verdict on each exercise of ``lessons``."""
     total = f"{record.points(lessons)} of {count_max_points(lessons)} points"
     lines = [f"{record.name}: {'not graded yet' if record.is_pending and not record.best else total}", ""]

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from ...errors import ArgumentError, warn
-from ..lesson import LESSONS
 from .records import StudentRecord, from_json
 
 FILE = "book.jsonl"
@@ -24,6 +24,9 @@ FORMAT = 2
 class Gradebook:
     """The results of a class, stored in a folder. Iteration yields each `StudentRecord`, from oldest to newest.
 
+    Attributes:
+        records: The records by `StudentRecord.key`.
+
     Raises:
         ArgumentError: If the folder has a grade book that is corrupt or was written by a later version.
     """
@@ -31,22 +34,12 @@ class Gradebook:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._file = folder / FILE
-        self._records: dict[tuple[str, str, str], StudentRecord] = {}
+        self.records: dict[tuple[str, str, str], StudentRecord] = {}
         if self._file.exists():
             self._load()
 
     def __iter__(self) -> Iterator[StudentRecord]:
-        return iter(list(self._records.values()))
-
-    def find(self, name: str, number: str, fingerprint: str | None = None) -> StudentRecord | None:
-        """Return the record with this `StudentRecord.key`, or None. Without a fingerprint, return the latest one."""
-        if fingerprint is not None:
-            return self._records.get((name, number, fingerprint))
-        return next((record for key, record in reversed(self._records.items()) if key[:2] == (name, number)), None)
-
-    def list_with(self, updated: Iterable[StudentRecord]) -> list[StudentRecord]:
-        """Return the records as they would be after writing ``updated``."""
-        return list((self._records | {record.key: record for record in updated}).values())
+        return iter(self.records.values())
 
     def add(self, record: StudentRecord, may_lower: bool = False) -> StudentRecord:
         """Store a result without losing the same submission's earlier results, and return the combined record.
@@ -55,24 +48,22 @@ class Gradebook:
             record: The new result.
             may_lower: Whether it replaces earlier results for its lessons even if they have more points.
         """
-        previous = self._records.get(record.key)
-        if previous is not None:
-            record = record.carry_over(previous.drop_regraded(record) if may_lower else previous)
+        previous = self.records[record.key].books if record.key in self.records else []
+        record = record.carry_over(record.drop_regraded(previous) if may_lower else previous)
         self.write([record])
         return record
 
-    def write(self, records: Iterable[StudentRecord]) -> None:
+    def write(self, records: Sequence[StudentRecord]) -> None:
         """Store records as they are and flush them to disk."""
-        records = list(records)
-        self._append([record.as_json() for record in records])
-        self._records |= {record.key: record for record in records}
+        self._append([asdict(record) for record in records])
+        self.records |= {record.key: record for record in records}
 
     def remove(self, records: Iterable[StudentRecord]) -> None:
         """Withdraw records. Their earlier lines remain in the file."""
         keys = [record.key for record in records]
         self._append([{"removed": key} for key in keys])
         for key in keys:
-            del self._records[key]
+            del self.records[key]
 
     def _append(self, entries: list[dict[str, Any]]) -> None:
         if not entries:
@@ -83,16 +74,6 @@ class Gradebook:
             file.write(lines)
             file.flush()
             os.fsync(file.fileno())
-
-    def _apply(self, entry: dict[str, Any]) -> None:
-        if "removed" in entry:
-            self._records.pop(tuple(entry["removed"]), None)
-            return
-        record = from_json(entry)
-        for notebook in record.books:
-            if notebook.lesson not in LESSONS:
-                raise ValueError(f"there is no lesson {notebook.lesson}")
-        self._records[record.key] = record
 
     def _load(self) -> None:
         *lines, last = self._file.read_bytes().split(b"\n")
@@ -115,7 +96,11 @@ class Gradebook:
         try:
             entry = json.loads(line)
             check_format(self._file, entry.pop("format", 1))
-            self._apply(entry)
+            if "removed" in entry:
+                self.records.pop(tuple(entry["removed"]), None)
+            else:
+                record = from_json(entry)
+                self.records[record.key] = record
         except ArgumentError:
             raise
         except (ValueError, TypeError, KeyError, AttributeError) as error:

@@ -20,7 +20,7 @@ from IPython.core.getipython import get_ipython
 from ..exercise import Verdict, is_untouched, to_builtin
 from ..lesson import Lesson, Numbers
 from .records import MISMATCH_NOTE
-from .tables import replace_atomically
+from .tables import write_atomically
 
 
 class NullStream(io.TextIOBase):
@@ -30,34 +30,29 @@ class NullStream(io.TextIOBase):
     write = property(lambda self: len, lambda self, value: None)
 
 
-def _get_shell() -> Any:
-    return get_ipython()
-
-
-def _name_variable(id: str) -> str:
-    return f"answer_{id.replace('.', '_')}"
-
-
 class AnswerCollector:
     """A collector that hooks into IPython and records a student's answers after each cell.
 
+    It attaches itself to the IPython shell as ``answers``, which is outside the student's namespace.
+
     Args:
-        lesson: The lesson whose exercises are graded.
+        lesson: The number of the lesson whose exercises are graded.
         folder: The folder that receives the verdicts.
-        enforce_parameters: Whether the exercise parameters of ``lesson`` override those in the notebook.
+        numbers: The exercise parameters that override those in the notebook, if any.
     """
 
-    def __init__(self, lesson: Lesson, folder: Path, enforce_parameters: bool) -> None:
-        self.lesson = lesson
+    def __init__(self, lesson: str, folder: str, numbers: Numbers | None) -> None:
+        self.lesson = Lesson(lesson, numbers=numbers)
         self.folder = folder
-        self.enforce_parameters = enforce_parameters
+        self.enforce_parameters = numbers is not None
         self.from_variables: dict[str, Any] = {}
         self.from_checks: dict[str, Any] = {}
         self.incomplete: dict[str, Any] = {}
         self.copies: dict[str, Any] = {}
         self.passed: set[str] = set()
 
-        self.shell = _get_shell()
+        self.shell: Any = get_ipython()
+        self.shell.answers = self
         self.shell.run_line_magic("xmode", "Minimal")  # Full tracebacks are slow to format and are never shown.
         self.shell.events.register("post_run_cell", self.on_cell_finished)
         Lesson.check = self.on_check  # type: ignore
@@ -68,7 +63,7 @@ class AnswerCollector:
     def on_cell_finished(self, result: object = None) -> None:
         """Record the value of each ``answer_*`` variable that no longer holds its stub."""
         for id in self.lesson.exercises:
-            answer = self.shell.user_ns.get(_name_variable(id), ...)
+            answer = self.shell.user_ns.get(f"answer_{id.replace('.', '_')}", ...)
             if is_untouched(answer):
                 self._record_incomplete(id, answer)
             elif answer is not self.from_variables.get(id):
@@ -111,7 +106,7 @@ class AnswerCollector:
             raise ValueError(MISMATCH_NOTE.format(lesson=self.lesson.number))
 
     def judge(self, id: str) -> None:
-        """Check the answer to one exercise and write the verdict."""
+        """Check the answer to one exercise and write the verdict. Call `resolve_parameters` first."""
         answer = (self.incomplete | self.from_checks | self.from_variables).get(id, ...)
         exercise = self.lesson.exercises[id]
         verdict = exercise.grade(answer)
@@ -120,27 +115,9 @@ class AnswerCollector:
         self._write(id, verdict)
 
     def _write(self, id: str, verdict: Verdict) -> None:
-        with replace_atomically(self.folder / f"{id}.json") as file:
-            file.write_text(json.dumps(asdict(verdict)), encoding="utf-8")
+        write_atomically(Path(self.folder, f"{id}.json"), json.dumps(asdict(verdict)).encode())
 
 
 def _is_modified(answer: Any, copy: Any) -> bool:
     # Unlike ==, repr also works for containers of tensors.
     return answer is not copy and repr(answer) != repr(copy)
-
-
-def install(lesson: str, folder: str, numbers: Numbers | None) -> None:
-    """Attach an `AnswerCollector` to the IPython shell, outside the student's namespace, before any cell runs."""
-    _get_shell().answers = AnswerCollector(
-        Lesson(lesson, numbers=numbers), Path(folder), enforce_parameters=numbers is not None
-    )
-
-
-def resolve_parameters() -> None:
-    """Determine the exercise parameters to grade with, after the notebook's last cell has run."""
-    _get_shell().answers.resolve_parameters()
-
-
-def judge(id: str) -> None:
-    """Check the collected answer to one exercise and write its verdict file. Call `resolve_parameters` first."""
-    _get_shell().answers.judge(id)

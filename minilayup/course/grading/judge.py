@@ -30,7 +30,8 @@ from .sandbox import DEFAULT_LIMITS, Limits, Sandbox, copy_files, create_sandbox
 MAX_TEXT_LENGTH = 2_000  # Characters of a note or of a verdict's field, which can quote any amount of output.
 MAX_VERDICT_BYTES = 10**8
 IN_KERNEL = f"__import__('{__package__}.in_kernel', fromlist=[''])"  # Binds no name in the student's namespace.
-RESOLVE_PARAMETERS = f"{IN_KERNEL}.resolve_parameters()"
+COLLECTOR = f"{IN_KERNEL}.get_ipython().answers"
+RESOLVE_PARAMETERS = f"{COLLECTOR}.resolve_parameters()"
 
 
 class Stopped(Exception):
@@ -121,7 +122,7 @@ class _NotebookRunner:
         unchanged = {text.strip() for text in original.values()}
         self.own_cells = {cell for cell in cells if cell.strip() not in unchanged}
         self.verdicts = {id: exercise.grade(...) for id, exercise in find_exercises(lesson, cells).items()}
-        self.checks = {f"{IN_KERNEL}.judge({id!r})": id for id in self.verdicts}
+        self.checks = {f"{COLLECTOR}.judge({id!r})": id for id in self.verdicts}
 
     def run(self, cells: Iterable[str]) -> Judgment:
         """Run the cells, and then check each answer that has not passed yet."""
@@ -150,7 +151,8 @@ class _NotebookRunner:
 
     def _set_up(self, kernel: Kernel, sandbox: Sandbox) -> None:
         """Install the answer collector, run the lesson's setup cell and add the student's files."""
-        install = f"{IN_KERNEL}.install({self.lesson!r}, {str(sandbox.folder)!r}, {self.numbers!r})"
+        # The semicolon keeps IPython from storing the collector in the student's namespace.
+        install = f"{IN_KERNEL}.AnswerCollector({self.lesson!r}, {str(sandbox.folder)!r}, {self.numbers!r});"
         try:
             error = kernel.run(install, self.course_seconds) or kernel.run(self.setup, self.course_seconds)
         except KernelDied as reason:

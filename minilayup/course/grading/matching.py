@@ -11,7 +11,7 @@ from .enrollment import Student
 from .labels import CANVAS, is_generic
 from .names import MAX_SUGGESTIONS, has_common_word
 from .participants import Participants
-from .records import StudentRecord
+from .records import StudentRecord, find_main_assignment
 from .resolutions import Resolutions, make_canvas_key, make_files_key, normalize_key
 
 AUXILIARY_FILE = re.compile(r"(?<!\.ipynb)\.(txt|md|csv|xlsx|ya?ml|log)$|^index\.html$", re.IGNORECASE)
@@ -36,6 +36,12 @@ class Match:
     reason: str = ""
     candidates: list[Student] = field(default_factory=list)
     key: str = ""
+
+    def accept(self, student: Student | None, evidence: str) -> Match:
+        """Set the author, or None to ignore the submission, and return this match."""
+        self.student = student
+        self.evidence = evidence
+        return self
 
     def reject(self, reason: str, candidates: Sequence[Student] = (), is_name_ambiguous: bool = True) -> Match:
         """Mark the submission as unmatched and return this match.
@@ -72,59 +78,57 @@ class Matcher:
     ) -> None:
         self.resolutions = resolutions
         self.enrollment = resolutions.enrollment
-        authors = {record.key: resolutions.find_author(record) for record in earlier}
-        self._earlier_authors = {key: student for key, student in authors.items() if student is not None}
+        self._earlier_authors = {record.key: author for author, record in resolutions.list_authored(earlier)}
         self._with_results = set(self._earlier_authors.values())
         self._decided = {_locate(record) for record in earlier if make_files_key(record) in resolutions}
-        self._named: dict[str, list[Student]] = {}
         self.participants = Participants(resolutions, worksheet, self._find_named, self._earlier_authors, may_shrink)
 
     def match(self, records: Sequence[StudentRecord]) -> list[Match]:
         """Return one `Match` per record, in the same order."""
         matches = [Match(record) for record in records]
         batches: defaultdict[str, list[Match]] = defaultdict(list)  # By key in `Enrollment.accounts`.
+        others = []
         for match in matches:
             if match.record.platform:
-                batches[CANVAS if match.record.platform == CANVAS else match.record.assignment].append(match)
+                batches[match.record.system].append(match)
+            else:
+                others.append(match)
         for system, batch in batches.items():
             self._match_platform(system, batch)
 
         # Other files come last, because they may be from a student whom only the platform's files introduce.
-        others = [match for match in matches if not match.record.platform]
         self._match_others(others, is_only_submission=len(matches) == 1)
         if not batches:
-            counts = Counter(match.record.assignment for match in others if match.record.assignment)
-            self.participants.open_for_email(max(counts, key=counts.__getitem__, default=""))
+            self.participants.open_for_email(find_main_assignment(record.assignment for record in records))
         return matches
 
     def _match_platform(self, system: str, matches: Sequence[Match]) -> None:
-        self._named.clear()
+        records = [match.record for match in matches]
         if system != CANVAS:
-            system = self.participants.open_download(system, [match.record for match in matches])
+            system = self.participants.open_download(system, records)
             for match in matches:
                 match.record = replace(match.record, assignment=system)
         elif not self.enrollment.has_canvas_ids:
-            self._recognize_canvas_ids([match.record for match in matches])
+            self._recognize_canvas_ids(records)
         numbers = self.enrollment.list_platform_ids(system)
-        holders = [self._find_holder(system, match.record) for match in matches]
-        are_ids_reliable = any(holder in self._find_named(match.record) for match, holder in zip(matches, holders))
+        holders = [self._find_holder(system, record) for record in records]
+        are_ids_reliable = any(holder in self._find_named(record) for record, holder in zip(records, holders))
 
         unknown = []
         for match, holder in zip(matches, holders):
             if not self._match_by_evidence(match, holder, are_ids_reliable):
                 named = self._find_named(match.record)
                 # Two IDs of one system belong to two people, even if the names are equal.
-                if all(student.id in numbers for student in named):
+                if all(student in numbers for student in named):
                     unknown.append(match)
                 else:
                     self._match_by_name(match, named)
         self._reject_shared_authors(matches)
 
-        is_new_certain = not self.enrollment.has_roster or (system == CANVAS and self.enrollment.has_canvas_ids)
+        is_new_certain = not self.enrollment.enrolled or (system == CANVAS and self.enrollment.has_canvas_ids)
         for match in unknown:
             if is_new_certain:
-                match.student = self.enrollment.add(match.record.name, match.record.number)
-                match.evidence = "new"
+                match.accept(self.enrollment.add(match.record.name, match.record.number), "new")
             elif named := self._find_named(match.record):
                 match.reject("a student with this name has another ID on the platform", named)
             else:
@@ -145,7 +149,6 @@ class Matcher:
                     self.enrollment.accounts[CANVAS].setdefault(number, holder.id)
 
     def _match_others(self, matches: Sequence[Match], is_only_submission: bool) -> None:
-        self._named.clear()
         unknown = []
         for match in matches:
             if not self._match_by_evidence(match):
@@ -171,12 +174,11 @@ class Matcher:
                 continue
             if not record.name or (is_generic(record.name) and not is_first):
                 match.reject("the files do not name their author")
-            elif self.enrollment.has_roster or (has_platform and not record.assignment):
+            elif self.enrollment.enrolled or (has_platform and not record.assignment):
                 self._reject_unknown(match)
             else:
                 added[record.name] = added.get(record.name) or self.enrollment.add(record.name)
-                match.student = added[record.name]
-                match.evidence = "new"
+                match.accept(added[record.name], "new")
 
         # Nor does anything say that two sections' "John Smith" are one student.
         seen = set()
@@ -186,8 +188,10 @@ class Matcher:
                 match.reject("another folder has a submission under the same name", [match.student])
             seen.add(claim)
 
-    def _match_by_evidence(self, match: Match, holder: Student | None = None, are_ids_reliable: bool = False) -> bool:
-        """Settle a match by anything but its name alone, and return whether that was possible.
+    def _match_by_evidence(
+        self, match: Match, holder: Student | None = None, are_ids_reliable: bool = False
+    ) -> Match | None:
+        """Settle a match by anything but its name alone and return it, or return None if that is not possible.
 
         Args:
             match: The match to settle.
@@ -198,67 +202,55 @@ class Matcher:
         named = self._find_named(record)
         is_canvas = record.platform == CANVAS
 
-        def accept(student: Student | None, evidence: str) -> bool:
-            match.student = student
-            match.evidence = evidence
-            return True
-
         if key := self.resolutions.find_key(record):
-            return accept(self.resolutions[key], "decision")
+            return match.accept(self.resolutions[key], "decision")
         earlier = self._earlier_authors.get(record.key)
         if earlier is None and _locate(record) in self._decided:
-            match.reject("the files have changed since your decision", named)
-            return True
+            return match.reject("the files have changed since your decision", named)
         if self.resolutions.is_open(record):  # What was learned from a cleared answer no longer counts.
             is_listed = holder and record.number in (holder.ids.get(CANVAS), holder.number)
             holder = None if holder and holder.is_enrolled and not is_listed else holder
             earlier = None if earlier and earlier.is_enrolled else earlier
         if holder and (holder in named or (is_canvas and not named)):
-            return accept(holder, "ID")
+            return match.accept(holder, "ID")
 
         enrolled = [student for student in named if student.is_enrolled]
         is_name_decided = not is_canvas and bool(record.name) and record.name in self.resolutions and len(enrolled) < 2
         chosen = self.resolutions[record.name] if is_name_decided else None
         # A student who really has this name may have enrolled since the decision.
         if is_name_decided and (chosen is None or chosen in named or not enrolled):
-            return accept(chosen, "decision")
+            return match.accept(chosen, "decision")
         if earlier is not None:
-            return accept(earlier, "earlier run")
+            return match.accept(earlier, "earlier run")
         if chosen is not None:
-            match.reject("the name belongs to one student, but is assigned to another", [*named, chosen])
-            return True
+            return match.reject("the name belongs to one student, but is assigned to another", [*named, chosen])
         if holder is None:
-            return False
+            return None
 
         if are_ids_reliable and has_common_word(record.name, holder.name) and not named:
-            return accept(holder, "ID")
-        match.reject("the ID belongs to a student with another name", [holder, *named])
-        return True
+            return match.accept(holder, "ID")
+        return match.reject("the ID belongs to a student with another name", [holder, *named])
 
     def _match_by_name(self, match: Match, named: Sequence[Student]) -> None:
         if len(named) > 1:
             match.reject(f"{len(named)} students have this name", named)
         else:
-            match.student = named[0]
-            match.evidence = "name"
+            match.accept(named[0], "name")
 
     def _reject_shared_authors(self, matches: Sequence[Match]) -> None:
         """Reject the matches by name for a student to whom several of a platform's accounts were matched."""
-        claims: defaultdict[Student, set[str]] = defaultdict(set)
-        for match in matches:
-            if match.student is not None:
-                claims[match.student].add(match.record.number)
+        accounts = {(match.student, match.record.number) for match in matches}
+        num_accounts = Counter(student for student, _ in accounts)
         for match in matches:
             is_by_name = match.evidence in ("name", "decision") and not self.resolutions.find_key(match.record)
             is_new = match.student is not self._earlier_authors.get(match.record.key)
-            if match.student is not None and is_by_name and is_new and len(claims[match.student]) > 1:
+            if match.student is not None and is_by_name and is_new and num_accounts[match.student] > 1:
                 match.reject("several accounts on the platform match this student's name", [match.student])
 
     def _reject_unknown(self, match: Match) -> None:
         name = match.record.name
         partial = self.enrollment.names.find_partial(name)
-        ids = partial or self.enrollment.names.suggest(name)
-        candidates = [self.enrollment.students[id] for id in ids]
+        candidates = partial or self.enrollment.names.suggest(name)
         # Any student may call a file "my_work.ipynb", so such a name says nothing about next week's author.
         is_arbitrary = not match.record.platform and _is_loose(match.record) and not candidates
         is_inherited = not any(name in file for file in match.record.files)  # It is the enclosing folder's.
@@ -272,12 +264,12 @@ class Matcher:
 
     def _find_named(self, record: StudentRecord) -> list[Student]:
         """Return the students whom a submission's name may mean."""
+        name = record.name
         if not record.platform:
-            return self._narrow(self.enrollment.find_by_label(record.name, _is_loose(record)), record.name)
-        if record.name not in self._named:
-            self._named[record.name] = self._narrow(self.enrollment.find_by_name(record.name), record.name)
+            return self._narrow(self.enrollment.find_by_label(name, _is_loose(record)), name)
         # An anonymous Moodle worksheet calls a student "Participant 71".
-        return self._named[record.name] or self.enrollment.find_by_name(f"{record.name} {record.number}")
+        index = self.enrollment.names
+        return self._narrow(index.find(name), name) or index.find(f"{name} {record.number}")
 
     def _narrow(self, students: Iterable[Student], name: str) -> list[Student]:
         students = list(dict.fromkeys(map(self.resolutions.resolve, students)))
@@ -286,11 +278,8 @@ class Matcher:
         return [student for student in students if name in student.names] or students
 
     def _find_holder(self, system: str, record: StudentRecord) -> Student | None:
-        if system == CANVAS:
-            student = self.enrollment.get_by_id(CANVAS, record.number)
-        else:
-            student = self.enrollment.students.get(self.enrollment.accounts[system].get(record.number, ""))
-        return None if student is None else self.resolutions.resolve(student)
+        student = self.enrollment.get_by_id(system, record.number)
+        return student and self.resolutions.resolve(student)
 
     def _remember(self, system: str, match: Match) -> None:
         """Record a matched submission's platform ID and, if the ID identified its author, the name."""

@@ -8,28 +8,31 @@ from __future__ import annotations
 import json
 import re
 import unicodedata
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 
 from ...errors import ArgumentError
-from ..lesson import LESSONS, Numbers
+from ..lesson import LESSONS
 from . import enrollment as enrollment_module
 from .enrollment import Enrollment, Student
 from .files import hash_files
 from .gradebook import Gradebook
-from .labels import CANVAS, MOODLE
+from .labels import MOODLE
 from .matching import Matcher
 from .records import StudentRecord, join_assignment
 from .resolutions import Resolutions
 from .roster import Entry, parse_roster
 from .roster_update import update_roster
+from .settings import Settings
 from .submissions import Submission
 from .text import Row
 
 ROSTER_FILE = "roster.json"
-ADDED_LESSONS = ("13",)  # Since release ce1e980, whose grade books must not be regraded.
+# The lessons of release ce1e980, whose grade books must not be regraded.
+EARLIER_LESSONS = [lesson for lesson in LESSONS if lesson != "13"]
 
 
 def open_enrollment(book: Gradebook) -> tuple[Enrollment, list[StudentRecord]]:
@@ -47,7 +50,7 @@ def open_enrollment(book: Gradebook) -> tuple[Enrollment, list[StudentRecord]]:
         if (book.folder / ROSTER_FILE).exists():
             entries = _read_stored_roster(book.folder / ROSTER_FILE)
             worksheet = update_roster(enrollment, entries).worksheet
-            owners = _index_as_format_1(entries, enrollment.students.values())
+            owners = _index_as_format_1(entries, enrollment.enrolled)
 
     students = enrollment.students
     records = [record for record in book if record.status in ("graded", "failed") and record.identity not in students]
@@ -89,9 +92,9 @@ def _sort_words(text: str) -> str:
 def _add_assignments(records: Sequence[StudentRecord]) -> list[StudentRecord]:
     """Derive each record's assignment from its lessons. Moodle users were told to keep one grade book for each."""
     moodle = [record for record in records if record.platform == MOODLE and not record.assignment]
-    counts = Counter(join_assignment(record.best) for record in moodle if record.best)
-    has_several = len({record.name for record in moodle}) < len(moodle) and len(counts) > 1
-    default = max(counts, default="") if has_several else join_assignment(lesson for r in moodle for lesson in r.best)
+    assignments = {join_assignment(record.best) for record in moodle if record.best}
+    has_several = len({record.name for record in moodle}) < len(moodle) and len(assignments) > 1
+    default = max(assignments) if has_several else join_assignment(lesson for r in moodle for lesson in r.best)
 
     def find_assignment(record: StudentRecord) -> str:
         is_default = record.platform == MOODLE and not (has_several and record.best)
@@ -123,33 +126,22 @@ def _adopt(
             if student is None or (student, record.platform) in taken:
                 student = enrollment.add(record.name, record.number)
             if record.platform:
-                system = CANVAS if record.platform == CANVAS else record.assignment
-                enrollment.accounts.setdefault(system, {})[record.number] = student.id
+                enrollment.accounts.setdefault(record.system, {})[record.number] = student.id
         adopted.append(replace(record, identity=student.id))
     return adopted
 
 
-def iter_legacy_digests(
-    submission: Submission, look_up: Callable[[str], Numbers] | None, lessons: Sequence[str]
-) -> Iterator[str]:
-    """Yield the digests that format 1 would have stored for a submission.
-
-    Args:
-        submission: The submission.
-        look_up: Returns the exercise parameters that were enforced for a lesson.
-        lessons: The lessons that were selected for grading.
-    """
+def iter_legacy_digests(submission: Submission, seeds: Iterable[str], settings: Settings) -> Iterator[str]:
+    """Yield the digests that format 1 may have stored for a submission whose author has one of these seeds."""
     files = [
         (str(file.relative_to(path.parent)), file)
         for path in submission.paths
         for file in (sorted(path.rglob("*")) if path.is_dir() else [path])
         if file.is_file()
     ]
-    suffix = repr(list(lessons)) if lessons else ""
-    if look_up is None:
+    suffix = repr(list(settings.lessons)) if settings.lessons else ""
+    if not settings.parameter_option:
         yield hash_files(suffix, files)
         return
-    parameters = {lesson: look_up(lesson) for lesson in LESSONS}
-    earlier = {lesson: values for lesson, values in parameters.items() if lesson not in ADDED_LESSONS}
-    for values in (earlier, parameters):
-        yield hash_files(repr(values) + suffix, files)
+    for seed, lessons in product(seeds, (EARLIER_LESSONS, LESSONS)):
+        yield hash_files(repr({lesson: settings.find_parameters(seed, lesson) for lesson in lessons}) + suffix, files)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable
 from functools import lru_cache
+from statistics import multimode
+from typing import Generic, TypeVar
 
 MAX_WORDS = 16  # Only this many words of a name are compared.
 MAX_SUGGESTIONS = 5
@@ -19,6 +21,7 @@ BASE_LETTERS = str.maketrans({"ł": "l", "ø": "o", "đ": "d", "ð": "d", "ı": 
 DIGRAPHS = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe", "å": "aa"})
 
 Words = tuple[str, ...]
+T = TypeVar("T")
 
 
 @lru_cache(maxsize=1 << 16)
@@ -45,8 +48,8 @@ def has_common_word(name: str, other: str) -> bool:
     return not set(split_plain_words(name)).isdisjoint(split_plain_words(other))
 
 
-class NameIndex:
-    """An index from names to student IDs.
+class NameIndex(Generic[T]):
+    """An index from names to students.
 
     Two names are equal if their words are in the same cyclic order, so "van der Meer, Jan" equals "Jan van der Meer",
     but "Ana García López" differs from "Ana López García". A single word also equals the concatenation of such an
@@ -55,49 +58,47 @@ class NameIndex:
 
     def __init__(self) -> None:
         # The values are dicts rather than sets, which keeps the students in a reproducible order.
-        self._exact: defaultdict[tuple[str, str], dict[str, None]] = defaultdict(dict)
-        self._plain: defaultdict[tuple[str, str], dict[str, None]] = defaultdict(dict)
-        self._by_word: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        self._exact: defaultdict[tuple[str, str], dict[T, None]] = defaultdict(dict)
+        self._plain: defaultdict[tuple[str, str], dict[T, None]] = defaultdict(dict)
+        self._by_word: defaultdict[str, dict[T, None]] = defaultdict(dict)
 
-    def add(self, name: str, id: str) -> None:
+    def add(self, name: str, student: T) -> None:
         """Register one of a student's names."""
         words = split_words(name)[:MAX_WORDS]
         for key in _make_keys(words, is_query=False):
-            self._exact[key][id] = None
+            self._exact[key][student] = None
         for spelling in _list_plain_spellings(words):
             for key in _make_keys(spelling, is_query=False):
-                self._plain[key][id] = None
+                self._plain[key][student] = None
             for word in spelling:
-                self._by_word[word][id] = None
+                self._by_word[word][student] = None
 
-    def find(self, name: str, is_exact: bool = True) -> list[str]:
-        """Return the IDs of all students with this name.
+    def find(self, name: str, is_exact: bool = True) -> list[T]:
+        """Return all students who have or had this name.
 
         Args:
             name: The name to look up.
             is_exact: Whether the name's accents are reliable. If so, other spellings count only if none is identical.
         """
         words = split_words(name)[:MAX_WORDS]
-        if is_exact and (ids := _look_up(self._exact, [words])):
-            return ids
+        if is_exact and (students := _look_up(self._exact, [words])):
+            return students
         return _look_up(self._plain, _list_plain_spellings(words))
 
-    def find_partial(self, name: str) -> list[str]:
-        """Return the IDs of the students whose names contain every word of this one, disregarding initials."""
+    def find_partial(self, name: str) -> list[T]:
+        """Return the students whose names contain every word of this one, disregarding initials."""
         groups = [self._by_word.get(word, {}) for word in split_plain_words(name) if len(word) > 1]
-        return [id for id in min(groups, key=len, default={}) if all(id in group for group in groups)]
+        return [student for student in min(groups, key=len, default={}) if all(student in group for group in groups)]
 
-    def suggest(self, name: str, excluded: str = "") -> list[str]:
-        """Return the IDs of the students whose names share the most words with this one, except ``excluded``."""
+    def suggest(self, name: str, excluded: T | None = None) -> list[T]:
+        """Return the students whose names share the most words with this one, except ``excluded``."""
         words = split_plain_words(name)[:MAX_WORDS]
         if len(words) == 1:  # Possibly a concatenation.
             cuts = range(3, len(words[0]) - 1)
             words += (*(words[0][:cut] for cut in cuts), *(words[0][-cut:] for cut in cuts))
         groups = [self._by_word.get(word, {}) for word in dict.fromkeys(words)]
-        scores = Counter(id for group in groups if len(group) <= MAX_WORD_FREQUENCY for id in group)
-        scores.pop(excluded, None)
-        best = scores.most_common(MAX_SUGGESTIONS)
-        return [id for id, score in best if score == best[0][1]]
+        rare = [group for group in groups if len(group) <= MAX_WORD_FREQUENCY]
+        return multimode(student for group in rare for student in group if student is not excluded)[:MAX_SUGGESTIONS]
 
 
 def _list_plain_spellings(words: Words) -> list[Words]:
@@ -118,6 +119,6 @@ def _make_keys(words: Words, is_query: bool) -> list[tuple[str, str]]:
     return [("words", " ".join(min(orders))), *((joined, "".join(order)) for order in orders)]
 
 
-def _look_up(index: dict[tuple[str, str], dict[str, None]], spellings: Iterable[Words]) -> list[str]:
+def _look_up(index: dict[tuple[str, str], dict[T, None]], spellings: Iterable[Words]) -> list[T]:
     keys = (key for words in spellings for key in _make_keys(words, is_query=True))
-    return list(dict.fromkeys(id for key in keys for id in index.get(key, ())))
+    return list(dict.fromkeys(student for key in keys for student in index.get(key, ())))

@@ -5,15 +5,18 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
+from statistics import mode
 
 from ..lesson import LESSONS, Numbers
 from .records import get_exercises
 
 MAX_NOTEBOOK_BYTES = 200 * 10**6  # More than the plots of a hundred lessons.
+ANSWER_LESSON = re.compile(r"answer_(\d\d)_\d")
 ANSWER_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *= *[^=\s])", re.MULTILINE)
 NON_STUB_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *=)(?! *= *\.\.\.)", re.MULTILINE)
 ANSWER_DEFINITION = re.compile(r"^(?:def |class )?answer_(\d+_\d+)\b(?! *= *\.\.\.)", re.MULTILINE)
@@ -40,31 +43,35 @@ class Notebook:
         code: The source of each code cell.
         notes: Warnings for the student.
         parameters: The exercise parameters that its setup cell states, or None if it has no setup cell.
-        seed_version: 2 if its handout was exported with `Entry.seed`, and 1 if it may use an earlier release's seed.
-        origin: The name of the submitted file that it is or was unpacked from.
+        is_individual: Whether its handout was exported with `Entry.seed`. If not, it may use an earlier release's seed.
         python_version: The major and minor version of the Python that ran it, or () if it records none.
         ids: The ID of each code cell.
-        outputs: The saved outputs, as JSON.
+        outputs: The saved outputs of each cell.
+        origin: The name of the submitted file that it is or was unpacked from.
     """
 
     file: Path
     lesson: str
     code: list[str]
-    notes: list[str] = field(default_factory=list)
-    parameters: Numbers | None = None
-    seed_version: int = 1
-    origin: str = ""
-    python_version: tuple[int, ...] = ()
-    ids: Sequence[str] = ()
-    outputs: str = ""
+    notes: list[str]
+    parameters: Numbers | None
+    is_individual: bool
+    python_version: tuple[int, ...]
+    ids: list[str]
+    outputs: list[object]
+    origin: str
 
     def shows(self, line: str) -> bool:
         """Return whether the saved outputs contain a text of at most one line."""
-        return json.dumps(line)[1:-1] in self.outputs
+        return json.dumps(line)[1:-1] in self._serialized_outputs
+
+    @cached_property
+    def _serialized_outputs(self) -> str:
+        return json.dumps(self.outputs)
 
 
-def read_notebook(file: Path) -> Notebook:
-    """Read a submitted notebook and detect its lesson.
+def read_notebook(file: Path, origin: str = "") -> Notebook:
+    """Read a submitted notebook and detect its lesson. See `Notebook` for ``origin``.
 
     Raises:
         Unreadable: If the file is too large, corrupt, not a notebook or not part of the course.
@@ -74,16 +81,18 @@ def read_notebook(file: Path) -> Notebook:
 
     try:
         document = json.loads(file.read_bytes())  # nbformat would reject harmless omissions.
-        is_current_seed = document.get("metadata", {}).get(SEED_VERSION_KEY) == SEED_VERSION
+        metadata = document.get("metadata", {})
+        is_individual = metadata.get(SEED_VERSION_KEY) == SEED_VERSION
         cells = [(cell["cell_type"], "".join(cell["source"]).replace("\r\n", "\n")) for cell in document["cells"]]
         ids = [str(cell.get("id")) for cell in document["cells"] if cell["cell_type"] == "code"]
-        outputs = json.dumps([cell.get("outputs") for cell in document["cells"]])
+        outputs = [cell.get("outputs") for cell in document["cells"]]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
         raise Unreadable(_explain_parse_error(error)) from None
 
-    lesson = detect_lesson(source for _, source in cells)
-    if lesson is None:
+    mentioned = [lesson for _, source in cells for lesson in ANSWER_LESSON.findall(source) if lesson in LESSONS]
+    if not mentioned:
         raise Unreadable("the notebook is not part of this course, since no cell mentions an exercise's answer")
+    lesson = mode(mentioned)
 
     notes = []
     code = [source for cell_type, source in cells if cell_type == "code"]
@@ -100,18 +109,17 @@ def read_notebook(file: Path) -> Notebook:
         if cell_type != "code":
             for name in ANSWER_ASSIGNMENT.findall(source):
                 notes.append(f"{name} is in a text cell, which does not run. Change it to a code cell")
-    seed_version = SEED_VERSION if is_current_seed else 1
-    python_version = _find_python_version(document.get("metadata", {}).get("language_info"))
     return Notebook(
-        file,
-        lesson,
-        code,
-        notes,
-        _find_parameters(code),
-        seed_version,
-        python_version=python_version,
+        file=file,
+        lesson=lesson,
+        code=code,
+        notes=notes,
+        parameters=_find_parameters(code),
+        is_individual=is_individual,
+        python_version=_find_python_version(metadata.get("language_info")),
         ids=ids,
         outputs=outputs,
+        origin=origin,
     )
 
 
@@ -129,12 +137,6 @@ def _find_parameters(cells: Iterable[str]) -> Numbers | None:
                 parameters: Numbers = json.loads((match[1] or "{}").replace("'", '"'))
                 return parameters
     return None
-
-
-def detect_lesson(cells: Iterable[str]) -> str | None:
-    """Return the lesson whose answer variables occur most often in the cells, or None if there are none."""
-    counts = Counter(lesson for cell in cells for lesson in re.findall(r"answer_(\d\d)_\d", cell) if lesson in LESSONS)
-    return max(counts, key=lambda lesson: counts[lesson], default=None)
 
 
 def _explain_parse_error(error: Exception) -> str:

@@ -37,15 +37,16 @@ class Participants:
     def open_download(self, assignment: str, records: Collection[StudentRecord]) -> str:
         """Select the assignment of a Moodle download that has notebooks for these lessons, and return its name."""
         enrollment = self.resolutions.enrollment
-        lessons = set(split_assignment(assignment))
+        lessons = split_assignment(assignment)
         numbers: dict[str, str] = {}
         elsewhere: set[str] = set()  # The lessons of other assignments.
         for other in enrollment.find_assignments(assignment):
             if self._is_same_numbering(enrollment.accounts[other], records):
                 numbers |= enrollment.accounts.pop(other)
-                lessons.update([] if self.may_shrink else split_assignment(other))
+                if not self.may_shrink:
+                    lessons |= split_assignment(other)
             else:
-                elsewhere.update(split_assignment(other))
+                elsewhere |= split_assignment(other)
         assignment = join_assignment(lessons - elsewhere or lessons)  # Students also upload last week's notebook.
 
         # For another section or a second attempt, the students who are not in the download keep their numbers.
@@ -63,11 +64,11 @@ class Participants:
     def open_for_email(self, assignment: str) -> None:
         """Select the Moodle assignment, if there is one, for notebooks that arrived outside the platform."""
         enrollment = self.resolutions.enrollment
-        lessons = set(split_assignment(assignment))
+        lessons = split_assignment(assignment)
         known = enrollment.find_assignments(assignment)
         if not assignment or not (known or self.worksheet):
             return
-        assignment = max(known, key=lambda other: len(lessons & set(split_assignment(other))), default=assignment)
+        assignment = max(known, key=lambda other: len(lessons & split_assignment(other)), default=assignment)
         enrollment.assignment = assignment
         numbers = enrollment.accounts.setdefault(assignment, {})
         if not numbers or _agrees(numbers, self.worksheet):

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
+from operator import attrgetter
+from statistics import mode
 from typing import Any, Literal
 
 from ..exercise import Exercise, Verdict
 from ..lesson import LESSONS, Lesson
+from .labels import CANVAS
 
 Status = Literal["graded", "failed", "unmatched", "ignored"]
 
@@ -63,7 +67,7 @@ class GradedNotebook:
 
 @dataclass(frozen=True)
 class StudentRecord:
-    """The result for one submission. `collect_results` combines them into one record per student.
+    """The result for one submission. `ClassResults` combines them into one record per student.
 
     Attributes:
         student: The label taken from the submission's folder or file name.
@@ -104,6 +108,16 @@ class StudentRecord:
         return self.name, self.number, self.fingerprint
 
     @property
+    def lessons(self) -> set[str]:
+        """The lessons of the submission's assignment."""
+        return split_assignment(self.assignment)
+
+    @property
+    def system(self) -> str:
+        """For a submission on a platform, the key in `Enrollment.accounts` that its number belongs to."""
+        return self.platform if self.platform == CANVAS else self.assignment
+
+    @property
     def is_pending(self) -> bool:
         """Whether the submission still needs to be graded."""
         return self.status in ("failed", "unmatched")
@@ -131,20 +145,22 @@ class StudentRecord:
             for template in (MISMATCH_NOTE, LEGACY_MISMATCH_NOTE)
         )
 
-    def drop_regraded(self, regraded: StudentRecord) -> StudentRecord:
-        """Return a copy without the results that a regrade replaces.
+    def drop_regraded(self, earlier: Iterable[GradedNotebook]) -> list[GradedNotebook]:
+        """Return earlier results without those that this record replaces as their regrade.
 
         If it leaves a lesson open, the results for that lesson stay, but lose the digest that makes them current.
         """
-        undecided = regraded.open_lessons
-        kept = [book for book in self.books if book.lesson not in regraded.best.keys() - undecided]
-        return replace(self, books=[replace(book, digest="") if book.lesson in undecided else book for book in kept])
+        kept = [book for book in earlier if book.lesson not in self.best.keys() - self.open_lessons]
+        return [replace(book, digest="") if book.lesson in self.open_lessons else book for book in kept]
 
-    def carry_over(self, previous: StudentRecord) -> StudentRecord:
-        """Return a copy with the previous results that have more points, or whose lesson it lacks or leaves open."""
+    def carry_over(self, previous: Iterable[GradedNotebook]) -> StudentRecord:
+        """Return a copy with the previous results that have more points, or whose lesson it lacks or leaves open.
+
+        Its status is "failed" if a grade is then open.
+        """
         best = self.confirm().best
         retained = []
-        for notebook in previous.books:
+        for notebook in previous:
             if notebook.lesson not in best or (notebook.lesson in self.open_lessons and not notebook.is_open):
                 retained.append(notebook)
             elif notebook.points > best[notebook.lesson].points:
@@ -155,11 +171,8 @@ class StudentRecord:
     @property
     def best(self) -> dict[str, GradedNotebook]:
         """The highest-scoring notebook for each lesson, unless its grade is open. The last notebook wins a tie."""
-        best: dict[str, GradedNotebook] = {}
-        for notebook in self.books:
-            if not notebook.is_open and notebook.points >= best.get(notebook.lesson, notebook).points:
-                best[notebook.lesson] = notebook
-        return dict(sorted(best.items()))
+        ranked = sorted(self.books, key=attrgetter("lesson", "points"))
+        return {notebook.lesson: notebook for notebook in ranked if not notebook.is_open}
 
     def points(self, lessons: Iterable[str]) -> int:
         """Return the student's total points in the given lessons."""
@@ -179,18 +192,16 @@ class StudentRecord:
                 remarks += [f"{notebook.file} has {notebook.points} pt so far", *notebook.notes]
         return remarks
 
-    def as_json(self) -> dict[str, Any]:
-        """Convert the record to the JSON object for one grade book line. `from_json` is the inverse."""
-        return asdict(self)
-
 
 def from_json(data: dict[str, Any]) -> StudentRecord:
-    """Build a student record from the JSON object of one grade book line."""
+    """Build a student record from the JSON object of one grade book line, which is consumed."""
     notebooks = []
-    for notebook in data["books"]:
-        verdicts = {id: Verdict(**verdict) for id, verdict in notebook["verdicts"].items()}
-        notebooks.append(GradedNotebook(**{**notebook, "verdicts": verdicts}))
-    return StudentRecord(**{**data, "books": notebooks})
+    for notebook in data.pop("books"):
+        verdicts = {id: Verdict(**verdict) for id, verdict in notebook.pop("verdicts").items()}
+        notebooks.append(GradedNotebook(**notebook, verdicts=verdicts))
+        if notebook["lesson"] not in LESSONS:
+            raise ValueError(f"there is no lesson {notebook['lesson']}")
+    return StudentRecord(**data, books=notebooks)
 
 
 def join_assignment(lessons: Iterable[str]) -> str:
@@ -198,33 +209,37 @@ def join_assignment(lessons: Iterable[str]) -> str:
     return "+".join(sorted(set(lessons)))
 
 
-def split_assignment(assignment: str) -> list[str]:
+def split_assignment(assignment: str) -> set[str]:
     """Return the lessons of an assignment."""
-    return assignment.split("+") if assignment else []
+    return set(assignment.split("+")) - {""}
+
+
+def list_lessons(records: Iterable[StudentRecord]) -> set[str]:
+    """Return the lessons of the records' assignments."""
+    return {lesson for record in records for lesson in record.lessons}
+
+
+def find_main_assignment(assignments: Iterable[str], default: str = "") -> str:
+    """Return the most common assignment that has any lessons. The first one wins a tie."""
+    return mode(list(filter(None, assignments)) or [default])
 
 
 @cache
-def get_exercises(lesson: str) -> Mapping[str, Exercise]:
-    """Return a lesson's exercises by ID, with their default parameters."""
-    return Lesson(lesson).exercises
+def get_exercises(lesson: str, edition: float = math.inf) -> Mapping[str, Exercise]:
+    """Return the exercises of a lesson's edition by ID, with their default parameters. It defaults to the latest."""
+    return {id: exercise for id, exercise in Lesson(lesson).exercises.items() if exercise.edition <= edition}
 
 
-def list_graded_exercises(lesson: str) -> list[str]:
+def list_graded_exercises(lesson: str, edition: float = math.inf) -> list[str]:
     """Return the IDs of a lesson's exercises that are worth a point, leaving out the optional ones."""
-    return [id for id, exercise in get_exercises(lesson).items() if exercise.graded]
+    return [id for id, exercise in get_exercises(lesson, edition).items() if exercise.graded]
 
 
-def count_max_points(lessons: Iterable[str], only: str | None = None) -> int:
+def count_max_points(editions: Mapping[str, int], only: str | None = None) -> int:
     """Return the highest possible total of points.
 
     Args:
-        lessons: A mapping from each lesson to its edition, or just the lessons for their first editions.
+        editions: The edition of each lesson.
         only: The one lesson to count. Default: all.
     """
-    editions = lessons if isinstance(lessons, Mapping) else dict.fromkeys(lessons, 1)
-    return sum(
-        exercise.graded and exercise.edition <= edition
-        for lesson, edition in editions.items()
-        if only in (None, lesson)
-        for exercise in get_exercises(lesson).values()
-    )
+    return sum(len(list_graded_exercises(lesson, editions[lesson])) for lesson in editions if only in (None, lesson))

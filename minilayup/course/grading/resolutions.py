@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable
 from functools import lru_cache
 from pathlib import Path
 
@@ -15,7 +14,7 @@ from .labels import CANVAS
 from .names import split_words
 from .records import StudentRecord
 from .roster import normalize_id
-from .tables import Rows, write_csv
+from .tables import write_csv
 from .text import Row, parse_table, read_text
 
 FILE = "matches.csv"
@@ -24,16 +23,6 @@ IGNORE = "ignore"
 NEW = "new"
 CANVAS_KEY = re.compile(r"canvas id (\d+)")
 FILES_KEY = re.compile(r"#[0-9a-f]{11}$")
-
-
-@dataclass(frozen=True)
-class Question:
-    """A row that the grader adds for an unmatched submission. The attributes are the columns of the same names."""
-
-    submission: str
-    candidates: Sequence[Student]
-    reason: str
-    file: str
 
 
 class Resolutions:
@@ -61,8 +50,7 @@ class Resolutions:
         self._header = list(COLUMNS)
         self._rows: list[dict[str, str]] = []
         self._decisions: dict[str, Student | None] = {}  # None stands for "ignore".
-        self._merged: dict[str, Student] = {}
-        self._chosen: set[Student] = set()
+        self._merged: dict[Student, Student] = {}
         self._open: set[str] = set()
         self._lines: dict[str, int] = {}  # Of the answered rows that merge no students.
         if self.file.exists():
@@ -79,15 +67,14 @@ class Resolutions:
     def resolve(self, student: Student) -> Student:
         """Return the student that this one was merged into, or else this one."""
         seen = set()
-        while student.id in self._merged and student.id not in seen:
-            seen.add(student.id)
-            student = self._merged[student.id]
+        while student in self._merged and student not in seen:
+            seen.add(student)
+            student = self._merged[student]
         return student
 
     def list_seeds(self, student: Student) -> tuple[list[str], list[str]]:
         """Return the seeds and the legacy seeds of a student and of those who were merged into that student."""
-        merged = [self.enrollment.students[id] for id in self._merged]
-        group = [student, *(other for other in merged if self.resolve(other) is student)]
+        group = [student, *(other for other in self._merged if self.resolve(other) is student)]
         seeds = [seed for member in group for seed in member.seeds]
         return seeds, [seed for member in group for seed in member.legacy_seeds]
 
@@ -103,7 +90,11 @@ class Resolutions:
 
     def is_confirmed(self, student: Student) -> bool:
         """Return whether a row names this student."""
-        return student in self._chosen
+        return student in self._decisions.values()
+
+    def list_authored(self, records: Iterable[StudentRecord]) -> list[tuple[Student, StudentRecord]]:
+        """Return the stored results that have an author, each after that author."""
+        return [(author, record) for record in records if (author := self.find_author(record))]
 
     def list_warnings(self, records: Iterable[StudentRecord]) -> list[str]:
         """Describe the rows that have no effect on any of a grade book's records."""
@@ -124,23 +115,19 @@ class Resolutions:
             return self[key]
         return self.resolve(self.enrollment.students[record.identity])
 
-    def save(self, questions: Iterable[Question], open_keys: Iterable[str]) -> None:
-        """Add a row for each new question, and drop the unanswered rows whose keys are not among ``open_keys``."""
-        new = {normalize_key(question.submission): question for question in questions}
+    def save(self, questions: Iterable[dict[str, str]], open_keys: Iterable[str]) -> None:
+        """Add the new rows among ``questions``, and drop the unanswered rows whose keys are not among ``open_keys``."""
+        new = {normalize_key(question["submission"]): question for question in questions}
         kept = {*map(normalize_key, open_keys), *new}
         rows = [row for row in self._rows if row["student"].strip() or normalize_key(row["submission"]) in kept]
         existing = {normalize_key(row["submission"]) for row in rows}
-        for key, question in new.items():
-            if key not in existing:
-                candidates = " / ".join(map(str, question.candidates))
-                rows.append(dict(zip(COLUMNS, [question.submission, "", candidates, question.reason, question.file])))
+        rows += [question for key, question in new.items() if key not in existing]
 
         if rows != self._rows:
-            header = list(dict.fromkeys([*self._header, *COLUMNS]))
-            table: Rows = [[row.get(column, "") for column in header] for row in rows]
-            table.insert(0, list(header))
-            write_csv(self.file, table, encoding="utf-8-sig")  # Excel needs the byte order mark to detect UTF-8.
-            self._rows = rows
+            header = dict.fromkeys([*self._header, *COLUMNS])
+            table = [[row.get(column, "") for column in header] for row in rows]
+            # Excel needs the byte order mark to detect UTF-8.
+            write_csv(self.file, [header, *table], encoding="utf-8-sig")
 
     def _load(self) -> None:
         text = read_text(self.file)
@@ -151,16 +138,18 @@ class Resolutions:
             return
         self._header = [_normalize_column(cell) or f"column {index + 1}" for index, cell in enumerate(table[0].cells)]
 
-        answers: dict[str, tuple[int, str, str]] = {}  # key -> line, submission, student
+        answers: dict[str, tuple[str, str]] = {}  # key -> submission, student
         for row in table[1:]:
             cells = self._parse_row(row)
             self._rows.append(cells)
-            key = normalize_key(cells["submission"])
+            submission = cells["submission"].strip()
             student = cells["student"].strip()
+            key = normalize_key(cells["submission"])
             if not student:
                 self._open.add(key)
                 continue
-            line, _, earlier = answers.setdefault(key, (row.line, cells["submission"].strip(), student))
+            line = self._lines.setdefault(key, row.line)
+            _, earlier = answers.setdefault(key, (submission, student))
             if earlier != student:
                 raise ArgumentError(
                     f"Lines {line} and {row.line} of {str(self.file)!r} assign {cells['submission']!r} to "
@@ -169,8 +158,8 @@ class Resolutions:
 
         questions = {normalize_key(row["submission"]) for row in self._rows if row.get("reason")}
         # New students come first, because other rows may refer to them.
-        for key, (line, submission, student) in sorted(answers.items(), key=lambda item: item[1][2].lower() != NEW):
-            self._decide(key, line, submission, student, is_question=key in questions)
+        for key in sorted(answers, key=lambda key: answers[key][1].lower() != NEW):
+            self._decide(key, *answers[key], is_question=key in questions)
 
     def _parse_row(self, row: Row) -> dict[str, str]:
         if any(cell.strip() for cell in row.cells[len(self._header) :]):
@@ -180,8 +169,7 @@ class Resolutions:
             )
         return dict.fromkeys(self._header, "") | dict(zip(self._header, row.cells))
 
-    def _decide(self, key: str, line: int, submission: str, answer: str, is_question: bool) -> None:
-        self._lines[key] = line
+    def _decide(self, key: str, submission: str, answer: str, is_question: bool) -> None:
         if answer.lower() == IGNORE:
             self._decisions[key] = None
             return
@@ -197,13 +185,12 @@ class Resolutions:
             students = [student for student in students if student is not duplicate] or students
         if len(students) != 1:
             found = f"several students: {' / '.join(map(str, students[:5]))}" if students else "no student"
-            self.problems[key] = f"line {line} of {FILE} says {answer!r}, which matches {found}"
+            self.problems[key] = f"line {self._lines[key]} of {FILE} says {answer!r}, which matches {found}"
             return
         chosen = students[0]
         self._decisions[key] = chosen
-        self._chosen.add(chosen)
         if duplicate is not None and duplicate is not chosen:
-            self._merged[duplicate.id] = chosen
+            self._merged[duplicate] = chosen
             del self._lines[key]
         elif account and account[1] in self.enrollment.accounts[CANVAS]:
             self.enrollment.accounts[CANVAS][account[1]] = chosen.id
@@ -211,14 +198,11 @@ class Resolutions:
     def _find_duplicate(self, submission: str, account: re.Match[str] | None, is_exact: bool) -> Student | None:
         """Return the one student whom a key names and who is not on the roster. Only such a student can be merged."""
         if account:
-            students = list(filter(None, [self.enrollment.get_by_id(CANVAS, account[1])]))
-        else:
-            students = self.enrollment.find_by_label(submission)
-            if is_exact:  # A question about "Wei Li" says nothing about "Li Wei".
-                students = [
-                    student for student in students if split_words(submission) in map(split_words, student.names)
-                ]
-        unlisted = [student for student in students if not student.is_enrolled]
+            holder = self.enrollment.get_by_id(CANVAS, account[1])
+            return holder if holder and not holder.is_enrolled else None
+        unlisted = [student for student in self.enrollment.find_by_label(submission) if not student.is_enrolled]
+        if is_exact:  # A question about "Wei Li" says nothing about "Li Wei".
+            unlisted = [student for student in unlisted if split_words(submission) in map(split_words, student.names)]
         return unlisted[0] if len(unlisted) == 1 else None
 
 
@@ -254,8 +238,9 @@ def normalize_key(key: str) -> str:
 
 
 def _normalize_column(cell: str) -> str:
-    return cell.strip().lower() if cell.strip().lower() in COLUMNS else cell.strip()
+    name = cell.strip()
+    return name.lower() if name.lower() in COLUMNS else name
 
 
 def _score_header(rows: list[Row]) -> int:
-    return int({"submission", "student"} <= set(map(_normalize_column, rows[0].cells)))
+    return {"submission", "student"}.issubset(map(_normalize_column, rows[0].cells))

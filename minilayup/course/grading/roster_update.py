@@ -29,9 +29,7 @@ class RosterUpdate:
     worksheet: dict[str, str] = field(default_factory=dict)
 
 
-def update_roster(
-    enrollment: Enrollment, entries: Sequence[Entry], participants: Mapping[str, str] | None = None
-) -> RosterUpdate:
+def update_roster(enrollment: Enrollment, entries: Sequence[Entry], assignment: str | None = None) -> RosterUpdate:
     """Make ``entries`` the current roster.
 
     An entry is linked to a known student by an ID of the same system, or else by a name that is unique on both sides.
@@ -39,44 +37,44 @@ def update_roster(
     Args:
         enrollment: The class, which is modified.
         entries: The new roster.
-        participants: The known participant numbers of the Moodle assignment that is being graded.
+        assignment: The Moodle assignment that is being graded, whose participant numbers may be known.
     """
     linker = _Linker(enrollment, entries)
-    for system in ID_SYSTEMS:
-        linker.link_by_id(system)
-    linker.link_by_participant(participants or {})
+    for rank, system in enumerate(ID_SYSTEMS):
+        linker.link_by_id(system, stronger=list(ID_SYSTEMS)[:rank])
+    if assignment is not None:
+        linker.link_by_participant(assignment)
     linker.link_by_name()
 
     update = RosterUpdate()
-    enrolled: dict[str, Student] = {}
+    enrolled: list[Student] = []
     for index, entry in enumerate(entries):
         if namesakes := linker.undecided.get(index):
             for student in namesakes:
                 student.add_seeds(entry)
-                enrolled[student.id] = student
+            enrolled += namesakes
             continue
 
-        student = linker.links.get(index) or Student(make_id(), entry.name)
-        if index not in linker.links:
-            update.joined.append(student)
+        student = linker.links.get(index)
+        if student is None:
             # The handout of a namesake without an ID may be this student's.
-            student.seeds = list(
-                dict.fromkeys(s for other in linker.named[index] if not other.ids for s in other.seeds)
-            )
+            seeds = dict.fromkeys(seed for other in linker.named[index] if not other.ids for seed in other.seeds)
+            student = Student(make_id(), entry.name, seeds=list(seeds))
+            update.joined.append(student)
         elif student not in linker.named[index] and student.is_enrolled:
             update.renamed.append((student.name, entry.name))
         student.update(entry)
-        enrolled[student.id] = student
+        enrolled.append(student)
         if entry.participant:
             update.worksheet[entry.participant] = student.id
 
-    others = {id: student for id, student in enrollment.students.items() if id not in enrolled}
-    update.left = [student for student in others.values() if student.is_enrolled]
     if not enrollment.students:
         update.joined.clear()
-    enrollment.students = enrolled | others
-    for student in enrollment.students.values():
-        student.is_enrolled = student.id in enrolled
+    listed = {student.id: student for student in enrolled}
+    update.left = [student for student in enrollment.enrolled if student.id not in listed]
+    enrollment.students = listed | enrollment.students
+    for id, student in enrollment.students.items():
+        student.is_enrolled = id in listed
     enrollment.reindex()
     return update
 
@@ -93,22 +91,23 @@ class _Linker:
     def __init__(self, enrollment: Enrollment, entries: Sequence[Entry]) -> None:
         self.enrollment = enrollment
         self.entries = entries
-        self.named = [enrollment.find_by_name(entry.name) for entry in entries]
+        self.named = [enrollment.names.find(entry.name) for entry in entries]
         # A student who was taken from a file name may be called "Anna Berg 7001" or "7002".
         unlisted = [student for student in enrollment.students.values() if not student.seeds]
         roster = Enrollment(entries if unlisted else ())
-        indices = {id: index for index, id in enumerate(roster.students)}
+        named = dict(zip(roster.enrolled, self.named))
         for student in unlisted:
             found = roster.find_by_label(student.name)
-            if len(found) == 1 and student not in self.named[indices[found[0].id]]:
-                self.named[indices[found[0].id]].append(student)
+            if len(found) == 1 and student not in named[found[0]]:
+                named[found[0]].append(student)
         self.links: dict[int, Student] = {}
         self.undecided: dict[int, list[Student]] = {}
-        self._linked: set[str] = set()
+        self._linked: set[Student] = set()
         self._renumbered: set[str] = set()
         self._canvas_ids = enrollment.list_platform_ids(CANVAS)
 
-    def link_by_id(self, system: str) -> None:
+    def link_by_id(self, system: str, stronger: Iterable[str]) -> None:
+        """Link the entries by their IDs in one system, unless the IDs in a ``stronger`` system differ."""
         holders = {
             index: self.enrollment.get_by_id(system, entry.ids[system])
             for index, entry in enumerate(self.entries)
@@ -117,7 +116,6 @@ class _Linker:
         if system != CANVAS and self._is_renumbered(system, holders):
             self._renumbered.add(system)
             return
-        stronger = list(ID_SYSTEMS)[: list(ID_SYSTEMS).index(system)]
         for index, student in holders.items():
             if student is None or self._has_conflict(index, student, stronger):
                 continue
@@ -126,30 +124,29 @@ class _Linker:
             if self._resembles(index, student) or not is_row_number:
                 self._link(index, student)
 
-    def link_by_participant(self, participants: Mapping[str, str]) -> None:
+    def link_by_participant(self, assignment: str) -> None:
         holders = {
-            index: self.enrollment.students[participants[entry.participant]]
+            index: holder
             for index, entry in enumerate(self.entries)
-            if entry.participant in participants
+            if (holder := self.enrollment.get_by_id(assignment, entry.participant))
         }
         if all(student in self.named[index] or not self.named[index] for index, student in holders.items()):
             for index, student in holders.items():
-                if student in self.named[index] and not self._has_conflict(index, student, ID_SYSTEMS):
+                if student in self.named[index] and not self._has_conflict(index, student):
                     self._link(index, student)
 
     def link_by_name(self) -> None:
-        groups: defaultdict[tuple[str, ...], list[int]] = defaultdict(list)
-        num_claims: Counter[str] = Counter()
-        for index, students in enumerate(self.named):
+        groups: defaultdict[tuple[Student, ...], list[int]] = defaultdict(list)
+        num_claims: Counter[Student] = Counter()
+        for index, named in enumerate(self.named):
             if index not in self.links:
-                free = (student for student in students if student.id not in self._linked)
-                ids = tuple(student.id for student in free if not self._has_conflict(index, student, ID_SYSTEMS))
-                groups[ids].append(index)
-                num_claims.update(ids)
+                free = (student for student in named if student not in self._linked)
+                students = tuple(student for student in free if not self._has_conflict(index, student))
+                groups[students].append(index)
+                num_claims.update(students)
 
-        for ids, indices in groups.items():
-            students = [self.enrollment.students[id] for id in ids]
-            if len(ids) == 1 and num_claims[ids[0]] == 1:
+        for students, indices in groups.items():
+            if len(students) == 1 and num_claims[students[0]] == 1:
                 self._link(indices[0], students[0])
                 continue
             namesakes = [student for student in students if student.is_enrolled]
@@ -159,30 +156,27 @@ class _Linker:
                 self.undecided |= dict.fromkeys(indices[: len(namesakes)], namesakes)
 
     def _link(self, index: int, student: Student) -> None:
-        if index not in self.links and student.id not in self._linked:
+        if index not in self.links and student not in self._linked:
             self.links[index] = student
-            self._linked.add(student.id)
+            self._linked.add(student)
 
-    def _has_conflict(self, index: int, student: Student, systems: Iterable[str]) -> bool:
+    def _has_conflict(self, index: int, student: Student, systems: Iterable[str] = ID_SYSTEMS) -> bool:
         """Return whether an entry and a student have different IDs in the same system, and so are different people."""
         ours = self.entries[index].ids
-        theirs = student.ids | ({CANVAS: self._canvas_ids[student.id]} if student.id in self._canvas_ids else {})
-        shared = (system for system in systems if system in ours and system in theirs)
-        return any(
-            normalize_id(ours[system]) != normalize_id(theirs[system]) and system not in self._renumbered
-            for system in shared
-        )
+        theirs = student.ids | ({CANVAS: self._canvas_ids[student]} if student in self._canvas_ids else {})
+        shared = set(systems).intersection(ours, theirs) - self._renumbered
+        return any(normalize_id(ours[system]) != normalize_id(theirs[system]) for system in shared)
 
     def _is_renumbered(self, system: str, holders: Mapping[int, Student | None]) -> bool:
         """Return whether a column holds other IDs than before, such as row numbers or those of another office."""
-        unchanged = {holder.id for index, holder in holders.items() if holder and holder in self.named[index]}
-        reassigned = {holder.id for index, holder in holders.items() if holder and not self._resembles(index, holder)}
+        unchanged = {holder for index, holder in holders.items() if holder in self.named[index]}
+        reassigned = {holder for index, holder in holders.items() if holder and not self._resembles(index, holder)}
         moved = {
-            student.id
+            student
             for index, holder in holders.items()
             if holder not in self.named[index]
             for student in self.named[index]
-            if system in student.ids and student.id not in unchanged
+            if system in student.ids and student not in unchanged
         }
         return bool(moved & reassigned) or len(moved) > max(1, len(self.entries) / 2)
 

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import hmac
-import os
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from functools import partial
 from threading import Event
 
-from ...errors import ArgumentError, number, positive_int
 from ...experiments.parallel import iter_completed
 from ...host.limits import count_usable_cores, read_available_memory
 from ..lesson import LESSONS, Numbers
@@ -22,59 +19,18 @@ from .download import Download
 from .gradebook import Gradebook
 from .judge import SetupFailed, judge
 from .migration import iter_legacy_digests
-from .notebook import SEED_VERSION, Notebook
-from .parameters import derive_parameters
-from .records import GradedNotebook, StudentRecord, split_assignment
-from .sandbox import DEFAULT_LIMITS, Limits, create_sandbox, get_tag_prefix, kill_processes
+from .notebook import Notebook
+from .parameters import select_parameters
+from .records import GradedNotebook, StudentRecord
+from .sandbox import create_sandbox, get_tag_prefix, kill_processes
+from .settings import Settings
 from .submissions import Submission
 from .text import to_printable
 
 MAX_SETUP_FAILURES = 3  # After this many in a row for a lesson, its other notebooks are left for the next run.
 JOB_BYTES = 1.5e9  # The memory for one notebook. Lesson 02 needs 1.15 GB.
 
-ParameterLookup = Callable[[Submission, str], Numbers]  # (submission, lesson) -> assigned exercise parameters
 OnGraded = Callable[[StudentRecord, int], None]
-
-
-@dataclass(frozen=True)
-class Settings:
-    """The options of a grading run.
-
-    Attributes:
-        limits: The limits on each notebook.
-        jobs: Number of submissions to grade in parallel. Defaults to what the usable cores and memory allow.
-        again: Whether to regrade unchanged submissions too, and replace their results even with fewer points.
-        numbers: Looks up the exercise parameters to enforce.
-        lessons: Lessons to grade, such as "04". Defaults to all. Other notebooks are skipped with a note.
-        key: The secret that individual handouts were exported with. Without it and ``numbers``, each notebook is
-            graded with the parameters in its setup cell.
-
-    Raises:
-        ArgumentError: If the operating system is not supported, or a limit or ``jobs`` is not positive.
-    """
-
-    limits: Limits = DEFAULT_LIMITS
-    jobs: int | None = None
-    again: bool = False
-    numbers: ParameterLookup | None = None
-    lessons: Sequence[str] = ()
-    key: str = ""
-
-    def __post_init__(self) -> None:
-        if os.name != "posix":
-            raise ArgumentError(
-                "Grading is not supported on this system, where a hanging notebook cannot be stopped. "
-                "Use Linux, macOS or WSL."
-            )
-        number("seconds", self.limits.seconds, low=0, open_low=True)
-        number("memory", self.limits.memory, low=0, open_low=True)
-        if self.jobs is not None:
-            positive_int("jobs", self.jobs)
-
-    @property
-    def parameter_option(self) -> str:
-        """The command-line option that enforces the exercise parameters, or ""."""
-        return "--numbers" if self.numbers else "--key" if self.key else ""
 
 
 def grade_download(download: Download, book: Gradebook, settings: Settings, on_graded: OnGraded) -> list[StudentRecord]:
@@ -92,10 +48,9 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
     Raises:
         ArgumentError: If there is a submission to run, but it cannot be confined.
     """
-    enrollment = download.resolutions.enrollment
+    enrollment = download.enrollment
     if settings.parameter_option:
-        lessons = {lesson for _, match in download.matches for lesson in split_assignment(match.record.assignment)}
-        enrollment.enforced_lessons = sorted({*enrollment.enforced_lessons, *lessons})
+        enrollment.enforced_lessons = sorted({*enrollment.enforced_lessons, *download.lessons})
         enrollment.parameter_options = sorted({*enrollment.parameter_options, settings.parameter_option})
         enrollment.save(book.folder)
 
@@ -141,11 +96,13 @@ class _Job:
     record: StudentRecord
     seeds: list[str]
     legacy_seeds: list[str]
-    graded_lessons: Sequence[str] = ()
+    graded_lessons: Container[str]
 
     def compute_digest(self, settings: Settings, has_mismatch: bool) -> str:
         """Hash the files together with the settings that affect their points."""
-        numbers = [settings.numbers(self.submission, lesson) for lesson in LESSONS] if settings.numbers else []
+        numbers = (
+            [] if settings.numbers is None else [select_parameters(settings.numbers, lesson) for lesson in LESSONS]
+        )
         # Each Moodle worksheet adds a legacy seed, which matters only if the notebook fit none of the earlier seeds.
         seeds = self.seeds + self.legacy_seeds if has_mismatch else self.seeds
         message = repr((self.record.fingerprint, sorted(settings.lessons), numbers, seeds if settings.key else []))
@@ -156,13 +113,13 @@ def _plan_jobs(download: Download, history: _History, settings: Settings) -> lis
     """Return a job for each submission that needs grading, and update the author of those that do not."""
     jobs = []
     reassigned = []
-    for submission, match in download.matches:
+    for submission, match in zip(download.submissions, download.matches):
         if match.student is None:
             continue
         record = replace(match.record, identity=match.student.id)
         seeds, legacy_seeds = download.resolutions.list_seeds(match.student)
-        previous = history.book.find(*record.key)
-        graded_lessons = list(previous.confirm().best) if previous else []
+        previous = history.book.records.get(record.key)
+        graded_lessons = previous.confirm().best if previous else ()
         job = _Job(submission, record, seeds, legacy_seeds if seeds else [record.number or record.name], graded_lessons)
 
         if previous is None:
@@ -179,18 +136,10 @@ def _plan_jobs(download: Download, history: _History, settings: Settings) -> lis
 
 
 def _is_graded_in_format_1(job: _Job, earlier: Sequence[StudentRecord], settings: Settings) -> bool:
-    records = [record for record in earlier if not record.fingerprint and record.identity == job.record.identity]
+    records = [record for record in earlier if not record.fingerprint]
     if not records:
         return False
-    look_ups: list[Callable[[str], Numbers] | None] = [None]
-    if settings.numbers:
-        look_ups = [partial(settings.numbers, job.submission)]
-    elif settings.key:
-        look_ups = [partial(derive_parameters, settings.key, seed) for seed in job.seeds + job.legacy_seeds]
-
-    digests = (
-        digest for look_up in look_ups for digest in iter_legacy_digests(job.submission, look_up, settings.lessons)
-    )
+    digests = iter_legacy_digests(job.submission, job.seeds + job.legacy_seeds, settings)
     try:
         return any(record.has_digest(digest) for digest in digests for record in records)
     except OSError:  # Grading reports the error.
@@ -207,24 +156,22 @@ class _History:
             self._keys[record.name, record.number].append(record.key)
 
     def list_earlier(self, record: StudentRecord) -> list[StudentRecord]:
-        """Return the records from before this run that have the same label but other files."""
-        records = (self.book.find(*key) for key in self._keys[record.name, record.number] if key != record.key)
-        return [other for other in records if other is not None]
+        """Return the records from before this run that have the same label and author, but other files."""
+        records = (self.book.records[key] for key in self._keys[record.name, record.number] if key != record.key)
+        return [other for other in records if other.identity == record.identity]
 
     def add(self, record: StudentRecord, again: bool) -> StudentRecord:
         """Save a result. With ``again``, it replaces the earlier versions of the submission for the same lessons."""
-        previous = self.book.find(*record.key)
-        is_reassigned = previous is not None and previous.identity != record.identity
-        is_complete = bool(record.digest)
-        saved = self.book.add(record, may_lower=(again or is_reassigned) and is_complete)
+        if not record.digest:  # An incomplete result replaces nothing.
+            return self.book.add(record)
+        is_reassigned = self.book.records.get(record.key, record).identity != record.identity
+        saved = self.book.add(record, may_lower=again or is_reassigned)
 
         for other in self.list_earlier(record):
-            if other.identity != record.identity or not is_complete:
-                continue
             updated = other if other.fingerprint else replace(other, notes=[])  # Format 1 kept only the latest notes.
             # Files under the same name in another folder, such as one for email, are a separate submission.
             if again and (other.platform or other.source in ("", record.source)):
-                updated = updated.drop_regraded(record)
+                updated = replace(updated, books=record.drop_regraded(other.books))
             if updated != other:
                 self.book.write([updated])
         return saved
@@ -251,7 +198,7 @@ class _Grader:
             with open_submission(job.submission) as contents:
                 notes = contents.notes
                 for notebook in contents.notebooks:
-                    if not self.settings.lessons or notebook.lesson in self.settings.lessons:
+                    if self.settings.is_selected(notebook.lesson):
                         books.append(self._grade_notebook(job, notebook))
                     elif notebook.lesson not in job.graded_lessons:
                         notes.append(f"{notebook.file.name} was skipped: lesson {notebook.lesson} is not being graded")
@@ -267,8 +214,7 @@ class _Grader:
         has_mismatch = any(each.parameters not in self._list_parameters(job, each) for each in contents.notebooks)
         digest = job.compute_digest(self.settings, has_mismatch)
         books = [replace(notebook, digest=digest) for notebook in books]
-        record = replace(job.record, digest=digest, books=books, notes=notes)
-        return replace(record, status="failed") if record.open_lessons else record
+        return replace(job.record, digest=digest, books=books, notes=notes)
 
     def _grade_notebook(self, job: _Job, notebook: Notebook) -> GradedNotebook:
         failures = self.setup_failures[notebook.lesson]
@@ -299,18 +245,15 @@ class _Grader:
 
     def _list_parameters(self, job: _Job, notebook: Notebook) -> Sequence[Numbers | None]:
         """Return the exercise parameters to try, of which the best result counts. None means the notebook's own."""
-        settings = self.settings
-        if settings.numbers is not None:
-            return [settings.numbers(job.submission, notebook.lesson)]
-        if not settings.key:
-            return [None]
 
-        def derive(seeds: Sequence[str]) -> list[Numbers]:
-            variants = [derive_parameters(settings.key, seed, notebook.lesson) for seed in seeds]
+        def find(seeds: Sequence[str]) -> list[Numbers | None]:
+            variants = [self.settings.find_parameters(seed, notebook.lesson) for seed in seeds]
             return list({repr(variant): variant for variant in variants}.values())
 
-        legacy_seeds = [] if notebook.seed_version == SEED_VERSION and job.seeds else job.legacy_seeds
-        variants = derive(job.seeds + legacy_seeds)
+        legacy_seeds = [] if notebook.is_individual and job.seeds else job.legacy_seeds
+        variants = find(job.seeds + legacy_seeds)
+        if not self.settings.key:  # All seeds have the same parameters.
+            return variants
         if stated := [variant for variant in variants if variant == notebook.parameters]:
             return stated
         if not job.seeds:
@@ -318,4 +261,4 @@ class _Grader:
         if notebook.parameters is not None:  # They are another student's, or have been edited.
             return variants[:1]
         # The setup cell was deleted. A handout was most likely exported from the first or the latest roster.
-        return derive(job.seeds + legacy_seeds[:1] + legacy_seeds[-1:])
+        return find(job.seeds + legacy_seeds[:1] + legacy_seeds[-1:])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import textwrap
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from ...display import plotting
@@ -55,7 +55,7 @@ def count_misconceptions(records: Iterable[StudentRecord]) -> list[Misconception
     return sorted(misconceptions, key=lambda item: item.students, reverse=True)
 
 
-def render_page(records: Sequence[StudentRecord], lessons: Collection[str]) -> str:
+def render_page(records: Sequence[StudentRecord], lessons: Mapping[str, int]) -> str:
     """Render the class statistics as a standalone HTML page."""
     parts = ["<h1>Class statistics</h1>", f"<figure>{_plot_points(records, lessons)}</figure>"]
     if misconceptions := count_misconceptions(records):
@@ -69,7 +69,7 @@ def render_page(records: Sequence[StudentRecord], lessons: Collection[str]) -> s
     return f'<!doctype html><html lang="en"><head>{head}</head><body>{"".join(parts)}</body></html>\n'
 
 
-def _plot_points(records: Sequence[StudentRecord], lessons: Collection[str]) -> str:
+def _plot_points(records: Sequence[StudentRecord], lessons: Mapping[str, int]) -> str:
     """Return an SVG histogram of the students' total points."""
     title = "Number of students by total points"
     max_points = count_max_points(lessons)

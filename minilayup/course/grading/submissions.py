@@ -41,40 +41,48 @@ class Submission:
     platform: str = ""
     paths: list[Path] = field(default_factory=list)
 
-    def list_files(self, skipped: list[str] | None = None) -> list[tuple[str, Path]]:
-        """Return each submitted file with its name relative to the folder that contains the submission.
+    def list_files(self) -> tuple[list[tuple[str, Path]], list[str]]:
+        """Return each submitted file after its name, and the names of the links and special files that were skipped.
 
-        Args:
-            skipped: A list that receives the names of links and special files.
+        The names are relative to the folder that contains the submission.
         """
         parent = self.paths[0].parent
         others: list[Path] = []
         files = [(str(file.relative_to(parent)), file) for path in self.paths for file in list_files(path, others)]
-        if skipped is not None:
-            skipped += [str(path.relative_to(parent)) for path in others]
-        return files
+        return files, [str(path.relative_to(parent)) for path in others]
 
     def may_have_notebook(self) -> bool:
         """Return whether a file is named like a notebook or an archive, or whether that cannot be determined."""
         try:
-            return any(NOTEBOOK_OR_ARCHIVE.search(file.name) for _, file in self.list_files())
+            return any(NOTEBOOK_OR_ARCHIVE.search(file.name) for path in self.paths for file in list_files(path))
         except OSError:  # Grading reports the error.
             return True
 
 
 @contextmanager
 def open_download(
-    path: Path, is_known: Callable[[str], bool], excluded: Collection[Path] = ()
+    path: Path, is_known: Callable[[str], bool], excluded: Collection[Path]
 ) -> Iterator[list[Submission]]:
-    """Yield the submissions in a folder or zip archive. See `find_submissions` for the arguments."""
+    """Yield the submissions in a folder or zip archive, one per author. An empty subfolder also counts as one.
+
+    A subfolder or archive that holds the work of several students, such as a download that was zipped again, is
+    searched too. Files that name no author, such as 04_hogwild.ipynb, belong to the student that their folder is named
+    after.
+
+    Args:
+        path: The folder or zip archive.
+        is_known: Returns whether a name belongs to a student of the class.
+        excluded: Files and folders that are not submissions, such as the roster.
+    """
     fix = "Pass the folder or zip archive that contains the submissions."
     if not path.exists():
         raise ArgumentError(f"{str(path)!r} does not exist. {fix}")
 
     with TemporaryDirectory(prefix="received-") as scratch:
+        scanner = _Scanner(is_known, set(map(Path.resolve, excluded)), Path(scratch).resolve())
         try:
-            folder = path if path.is_dir() else unpack(path, Path(scratch))
-            submissions = find_submissions(folder, is_known, excluded, Path(scratch))
+            folder = path if path.is_dir() else unpack(path, scanner.scratch)
+            submissions = scanner.scan(folder.resolve(), depth=0)
         except Unreadable as error:
             raise ArgumentError(
                 f"{str(path)!r} is not a folder and cannot be unpacked ({error}). "
@@ -82,40 +90,18 @@ def open_download(
             ) from None
         except PermissionError as error:
             raise ArgumentError(f"{str(path)!r} cannot be read ({error.strerror}). {fix}") from None
+        if not submissions:
+            raise ArgumentError(f"{str(folder)!r} contains no submissions. Add one folder or notebook per student.")
         yield submissions
-
-
-def find_submissions(
-    folder: Path,
-    is_known: Callable[[str], bool] = lambda name: False,
-    excluded: Collection[Path] = (),
-    scratch: Path | None = None,
-) -> list[Submission]:
-    """Group the contents of a folder by author. An empty subfolder also counts as a submission.
-
-    A subfolder that holds the work of several students, such as a download that was zipped again, is searched too.
-    Files that name no author, such as 04_hogwild.ipynb, belong to the student that their folder is named after.
-
-    Args:
-        folder: The folder to search.
-        is_known: Returns whether a name belongs to a student of the class.
-        excluded: Files and folders that are not submissions, such as the roster.
-        scratch: A temporary folder. With it, archives that hold the work of several students are searched too.
-    """
-    scanner = _Scanner(is_known, {path.resolve() for path in excluded}, scratch)
-    submissions = scanner.scan(folder.resolve(), depth=0)
-    if not submissions:
-        raise ArgumentError(f"{str(folder)!r} contains no submissions. Add one folder or notebook per student.")
-    return submissions
 
 
 @dataclass
 class _Scanner:
-    """A recursive search for submissions. See `find_submissions` for the attributes."""
+    """A recursive search for submissions. It unpacks archives into ``scratch``. See `open_download`."""
 
     is_known: Callable[[str], bool]
     excluded: set[Path]
-    scratch: Path | None
+    scratch: Path
 
     def scan(self, folder: Path, depth: int) -> list[Submission]:
         labels = self._read_labels(folder)
@@ -163,7 +149,7 @@ class _Scanner:
         with suppress(Unreadable, PermissionError):
             if path.is_dir():
                 inner = self.scan(path, depth + 1)
-            elif self.scratch and path.suffix.lower() == ".zip" and (is_wrapper or _has_platform_names(path)):
+            elif path.suffix.lower() == ".zip" and (is_wrapper or _has_platform_names(path)):
                 inner = self.scan(unpack(path, self.scratch), depth + 1)
 
         others = [submission for submission in inner if submission.name != label.name or not submission.name]
@@ -177,7 +163,7 @@ class _Scanner:
         if len(authors) < 2 or len(others) < len(inner):
             return []
         has_full_names = not is_full_name(label.name) and all(is_full_name(author.name) for author in authors)
-        is_unpacked = self.scratch is not None and path.is_relative_to(self.scratch.resolve())
+        is_unpacked = path.is_relative_to(self.scratch)
         is_zipped_folder = is_only_entry and (is_unpacked or all(map(_is_named_like_a_student, authors)))
         return inner if has_full_names or is_zipped_folder or label.name in LESSONS else []
 

@@ -8,7 +8,7 @@ from .columns import find_maximum_grade
 from .download import Download
 from .gradebook import Gradebook
 from .labels import CANVAS
-from .records import count_max_points, list_graded_exercises, split_assignment
+from .records import count_max_points, list_graded_exercises, list_lessons, split_assignment
 from .results import ClassResults
 from .roster import Roster
 
@@ -17,10 +17,10 @@ MAX_LISTED = 20  # Names in a line that asks for no action. The tables have all 
 
 def describe_matches(download: Download, book: Gradebook, roster: Roster | None) -> Iterator[str]:
     """Yield lines on the roster and on the matched, missing and unmatched submissions."""
-    resolutions = download.resolutions
     yield from _describe_roster(download, roster)
 
-    matches = [match for _, match in download.matches]
+    enrollment = download.enrollment
+    matches = download.matches
     yield f"Matched submissions: {sum(match.student is not None for match in matches)} of {len(matches)}"
     for match in matches:
         if match.student is not None and match.evidence in ("name", "decision"):
@@ -29,19 +29,18 @@ def describe_matches(download: Download, book: Gradebook, roster: Roster | None)
     if download.is_other_lesson:
         yield "Warning: most notebooks in this download belong to a lesson that --lesson does not select."
     new = [match.record.student for match in matches if match.evidence == "new"]
-    if resolutions.enrollment.has_roster:
+    if enrollment.enrolled:
         yield from _list("  Not on the roster", new)
-    elif len(new) < len(resolutions.enrollment.students):
+    elif len(new) < len(enrollment.students):
         yield from _list("  New students", new)
     yield from _list("Ignored", [match.record.student for match in matches if not (match.student or match.reason)])
     yield from _list("No longer in the download", [record.student for record in download.withdrawn])
 
-    lessons = {lesson for match in matches for lesson in split_assignment(match.record.assignment)}
-    authors = {match.student for match in matches}
-    authors |= {resolutions.find_author(record) for record in book if lessons & set(record.best)}
-    enrolled = [student for student in resolutions.enrollment.students.values() if student.is_enrolled]
-    if enrolled:
-        missing = [str(student) for student in enrolled if student not in authors]
+    if enrollment.enrolled:
+        lessons = download.lessons
+        authors = {match.student for match in matches}
+        authors |= {download.resolutions.find_author(record) for record in book if lessons.intersection(record.best)}
+        missing = [str(student) for student in enrollment.enrolled if student not in authors]
         yield from _list("Missing", missing) if missing else ["Missing: none"]
 
     unmatched = [match for match in matches if match.reason]
@@ -52,18 +51,15 @@ def describe_matches(download: Download, book: Gradebook, roster: Roster | None)
 
 
 def _describe_roster(download: Download, roster: Roster | None) -> Iterator[str]:
-    enrollment = download.resolutions.enrollment
-    update = download.update
-    if roster is None or update is None:
-        num_enrolled = sum(student.is_enrolled for student in enrollment.students.values())
-        if num_enrolled:
-            yield f"Roster: {num_enrolled} students, saved by an earlier run"
+    if roster is None:
+        if enrolled := download.enrollment.enrolled:
+            yield f"Roster: {len(enrolled)} students, saved by an earlier run"
         else:
             yield "Roster: none, so the file names define the students. Pass --roster to check them."
         return
 
-    yield roster.summary[0]
-    yield from (f"  {line}" for line in roster.summary[1:])
+    update = download.update
+    yield "\n  ".join(roster.summary)
     yield from _list("  Renamed", [f"{old} to {new}" for old, new in update.renamed])
     yield from _list("  Added", map(str, update.joined))
     yield from _list("  No longer listed", map(str, update.left))
@@ -78,8 +74,7 @@ def _describe_roster(download: Download, roster: Roster | None) -> Iterator[str]
 
 def describe_weekly_files(download: Download, book: Gradebook) -> Iterator[str]:
     """Yield lines on the files to upload for each lesson of the download."""
-    records = [match.record for _, match in download.matches if match.student is not None]
-    for lesson in sorted({lesson for record in records for lesson in split_assignment(record.assignment)}):
+    for lesson in sorted(list_lessons(match.record for match in download.matches if match.student is not None)):
         patterns = (f"canvas/{lesson}.*", f"moodle/*{lesson}*.csv", f"feedback-{lesson}")
         if files := [str(file) for pattern in patterns for file in sorted(book.folder.glob(pattern))]:
             yield f"For lesson {lesson} alone: {', '.join(files)}"
@@ -93,20 +88,21 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
     )
     yield from _list("In no import file, because the platform's ID is unknown", results.list_unimported(), fix)
 
+    owned = [record for record in results.submissions if record.identity]
     if CANVAS in results.imports:
-        assignments = {match.record.assignment for _, match in download.matches}
+        assignments = {match.record.assignment for match in download.matches}
         zipped = {(lesson, own.identity) for lesson, group in results.by_lesson.items() for own in group if own.files}
         omitted = {
             record.student
-            for record in results.submissions
-            if record.identity and record.assignment in assignments
+            for record in owned
+            if record.assignment in assignments
             for lesson in record.assignment.split("+")  # A submission for no known lesson is in no zip either.
             if (lesson, record.identity) not in zipped
         }
         fix = "Paste their feedback as a comment."
         yield from _list("Not in the zip, for lack of a notebook on Canvas", sorted(omitted), fix)
 
-    current = {match.record.key for _, match in download.matches}
+    current = {match.record.key for match in download.matches}
     pending = [record for record in results.submissions if record.is_pending and not record.open_lessons]
     earlier = [f"{record.student} in {record.source}" for record in pending if record.key not in current]
     yield from _list("Still not graded from earlier runs", earlier, "Grade those downloads again.")
@@ -118,10 +114,9 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
         "The remarks above and in grades.xlsx name the causes. Remove them and rerun the command, "
         "or accept the points as they stand with --confirm STUDENT or --confirm all."
     )
-    owned = [record for record in results.submissions if record.identity]
     open_grades = [f"{record.student} in lesson {lesson}" for record in owned for lesson in record.open_lessons]
     yield from _list("Open, because the grader's conditions may have cost a point", sorted(open_grades), fix)
-    unmatched = [match.record.student for _, match in download.matches if match.reason]
+    unmatched = [match.record.student for match in download.matches if match.reason]
     fix = (
         f"In {download.resolutions.file}, fill in the column 'student' with a name or ID, 'new' or 'ignore'. "
         "Then rerun the command."
@@ -139,7 +134,7 @@ def describe_wrong_maximum(
     if roster is None or not download.is_worksheet_used:
         return
     ungraded = set(selected) - set(results.editions)
-    lessons = sorted({*split_assignment(results.enrollment.assignment or ""), *ungraded})
+    lessons = sorted(split_assignment(results.enrollment.assignment or "") | ungraded)
     points = sum(count_max_points(results.editions, only=lesson) for lesson in lessons)
     points += sum(len(list_graded_exercises(lesson)) for lesson in ungraded)
     maximum = find_maximum_grade([entry.row for entry in roster.entries if entry.participant])

@@ -6,14 +6,14 @@ import csv
 import io
 import os
 import re
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
-from itertools import chain
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from pathlib import Path
 
 import xlsxwriter
 
 from ..lesson import LESSONS
+from ..writing import write_file
 from .records import StudentRecord, count_max_points, list_graded_exercises
 from .text import to_printable
 
@@ -25,15 +25,14 @@ Cell = str | int
 Rows = list[list[Cell]]
 
 
-def tabulate_points(records: Iterable[StudentRecord], lessons: Collection[str]) -> Rows:
+def tabulate_points(records: Iterable[StudentRecord], lessons: Mapping[str, int]) -> Rows:
     """Build a table with one row per student: total points, points per lesson and remarks."""
     max_points = count_max_points(lessons)
     rows: Rows = [["name", "number", "points", "out of", *lessons, "remarks"]]
     for record in records:
-        best = record.best
         missing: Cell = "" if record.is_pending else 0  # What the grader has not finished is not a zero.
-        points = [best[lesson].points if lesson in best else missing for lesson in lessons]
-        total = record.points(lessons) if best else missing
+        points = _list_points(record, lessons, missing)
+        total = record.points(lessons) if record.best else missing
         rows.append([record.name, record.number, total, max_points, *points, "; ".join(record.remarks)])
     return rows
 
@@ -56,37 +55,39 @@ def tabulate_exercises(records: Iterable[StudentRecord]) -> Rows:
     return rows
 
 
-def tabulate_canvas(records: Iterable[StudentRecord], lessons: Collection[str]) -> Rows:
+def tabulate_canvas(records: Iterable[StudentRecord], lessons: Mapping[str, int]) -> Rows:
     """Build the table for Canvas's grade import, with one assignment column per lesson."""
     titles: list[Cell] = [f"minilayup {lesson} {LESSONS[lesson]}" for lesson in lessons]
     rows: Rows = [
         ["Student", "ID", "Section", *titles],
         ["Points Possible", "", "", *(count_max_points(lessons, only=lesson) for lesson in lessons)],
     ]
-    for record in records:
-        best = record.best
-        points = [best[lesson].points if lesson in best else "" for lesson in lessons]
-        rows.append([record.name, record.number, "", *points])
-    return rows
+    return rows + [[record.name, record.number, "", *_list_points(record, lessons, missing="")] for record in records]
 
 
-def tabulate_moodle(records: Iterable[StudentRecord], lessons: Collection[str]) -> Rows:
+def _list_points(record: StudentRecord, lessons: Iterable[str], missing: Cell) -> list[Cell]:
+    best = record.best
+    return [best[lesson].points if lesson in best else missing for lesson in lessons]
+
+
+def tabulate_moodle(records: Iterable[StudentRecord], lessons: set[str]) -> Rows:
     """Build a Moodle grading worksheet with the required columns, named in English."""
     rows: Rows = [["Identifier", "Full name", "Grade", "Last modified (grade)"]]
     for record in records:
-        is_final = any(lesson in lessons for lesson in record.best) and record.open_lessons.isdisjoint(lessons)
+        is_final = lessons.intersection(record.best) and record.open_lessons.isdisjoint(lessons)
         grade = record.points(lessons) if is_final else ""  # Moodle skips empty grades.
         rows.append([f"Participant {record.number}", record.name, grade, "-"])
     return rows
 
 
-def write_csv(path: Path, rows: Rows, encoding: str = "utf-8") -> None:
+def write_csv(path: Path, rows: Iterable[Iterable[Cell]], encoding: str = "utf-8") -> None:
     """Write a CSV file. Text that a spreadsheet application would run as a formula gets a leading apostrophe."""
-    with replace_atomically(path) as temporary, open(temporary, "w", newline="", encoding=encoding) as file:
-        escaped = {cell: _escape_formula(cell) for cell in set(chain.from_iterable(rows))}  # Most cells repeat.
-        csv.writer(file).writerows(map(escaped.__getitem__, row) for row in rows)
+    content = io.StringIO()
+    csv.writer(content).writerows(map(_escape_formula, row) for row in rows)
+    write_atomically(path, content.getvalue().encode(encoding))
 
 
+@lru_cache(maxsize=1 << 12)  # Most cells repeat.
 def _escape_formula(cell: Cell) -> Cell:
     return FORMULA_START.sub(r"\1'", to_printable(cell)) if isinstance(cell, str) else cell
 
@@ -107,16 +108,14 @@ def write_spreadsheet(path: Path, sheets: dict[str, Rows]) -> None:
                         sheet.write_number(row, column, cell)
                     elif cell:
                         sheet.write_string(row, column, texts[cell], bold if row == 0 else None)
-    with replace_atomically(path) as temporary:
-        temporary.write_bytes(content.getvalue())
+    write_atomically(path, content.getvalue())
 
 
-@contextmanager
-def replace_atomically(path: Path) -> Iterator[Path]:
-    """Yield a temporary path and move it to ``path`` on success, so that an interruption leaves the old file intact."""
+def write_atomically(path: Path, content: bytes) -> None:
+    """Write a file and its folder, so that an interruption leaves the old file intact."""
     temporary = path.with_name(f"{path.name}.part")
     try:
-        yield temporary
+        write_file(temporary, content)
         os.replace(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)

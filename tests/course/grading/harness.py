@@ -13,7 +13,7 @@ from minilayup.course.grading.judge import Judgment
 from minilayup.course.grading.migration import open_enrollment
 from minilayup.course.grading.records import MISMATCH_NOTE
 from minilayup.course.grading.report import write_results
-from minilayup.course.grading.results import collect_results
+from minilayup.course.grading.results import ClassResults
 from minilayup.course.grading.roster_update import update_roster
 from minilayup.course.lesson import LESSONS
 
@@ -47,12 +47,17 @@ def judge_without_kernel(lesson, cells, source_folder=None, limits=None, numbers
     return Judgment(verdicts, [MISMATCH_NOTE.format(lesson=lesson)] * is_mismatch)
 
 
-def write_reports(book, roster=()):
-    """Write all reports of a grade book, as a run with the roster entries ``roster`` would."""
+def load_results(book, roster=()):
+    """Return the results of a grade book, as a run with the roster entries ``roster`` would."""
     enrollment, adopted = open_enrollment(book)
+    book.write(adopted)
     if roster:
         update_roster(enrollment, roster)
-    write_results(book.folder, collect_results(book, enrollment, adopted))
+    return ClassResults(book, enrollment)
+
+
+def write_reports(book, roster=()):
+    write_results(book.folder, load_results(book, roster))
 
 
 def make_worksheet(*students):

@@ -47,7 +47,7 @@ def test_only_new_handouts_have_the_main_exercise(lesson):
     earlier = [text for id, text in current.items() if id.startswith(("stub", "check")) and not id.endswith(added)]
     assert list_graded(lesson, earlier) == graded_earlier
     assert list_graded(lesson, current.values()) == graded_now
-    assert count_max_points([lesson]) == 2
+    assert count_max_points({lesson: 1}) == 2
 
 
 def write_class(folder, editions):

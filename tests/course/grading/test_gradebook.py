@@ -16,7 +16,7 @@ from minilayup.course.grading.records import MISMATCH_NOTE, GradedNotebook, Stud
 from minilayup.course.grading.report import write_tables
 from minilayup.course.grading.roster import Entry
 from minilayup.course.grading.statistics import count_misconceptions
-from tests.course.grading.harness import write_reports
+from tests.course.grading.harness import load_results, write_reports
 
 NAMES = ["0042", "=1+1", "-2+3", "1-2", "@home", "Smith, John", "Ünal", '=HYPERLINK("x","Note 1")']
 
@@ -62,11 +62,11 @@ def test_grade_book_of_earlier_release_loads(tmp_path):
 
 
 def test_regrading_one_student_changes_one_row(book):
-    write_tables(book)
+    write_tables(book.folder, load_results(book))
     before = read_rows(book.folder / "points.csv")
     reopened = Gradebook(book.folder)
     reopened.add(StudentRecord("0042", "0042", books=[make_result([True, True])]))
-    write_tables(reopened)
+    write_tables(book.folder, load_results(reopened))
     after = read_rows(book.folder / "points.csv")
     changed = [(old, new) for old, new in zip(before, after, strict=True) if old != new]
     assert len(changed) == 1
@@ -102,7 +102,7 @@ def test_best_notebook_counts():
 
 
 def test_spreadsheet_stores_names_as_text(book):
-    write_tables(book)
+    write_tables(book.folder, load_results(book))
     with zipfile.ZipFile(book.folder / "grades.xlsx") as archive:
         strings = re.findall(r"<t[^>]*>(.*?)</t>", archive.read("xl/sharedStrings.xml").decode("utf-8"))
         sheet = archive.read("xl/worksheets/sheet1.xml").decode("utf-8")
@@ -113,7 +113,7 @@ def test_spreadsheet_stores_names_as_text(book):
 
 
 def test_csv_preserves_names_and_escapes_formulas(book):
-    write_tables(book)
+    write_tables(book.folder, load_results(book))
     expected = {f"'{name}" if name[0] in "=+-@" else name for name in NAMES}
     assert {row["name"] for row in read_rows(book.folder / "grades.csv")} == expected
     (line, *_) = [row for row in read_rows(book.folder / "grades.csv") if row["student"] == "0042"]
@@ -159,7 +159,7 @@ def test_emailed_notebook_merges_with_platform_submission(tmp_path):
 @pytest.mark.parametrize("name", ["Müller, Jörg", "Jörg Müller"])
 def test_roster_name_matches_canvas_file_name(name):
     enrollment = Enrollment([Entry(name, "0042", {"name": name}), Entry("Smith, John", "0043", {})])
-    assert [student.number for student in enrollment.find_by_name("müllerjörg")] == ["0042"]
+    assert [student.number for student in enrollment.names.find("müllerjörg")] == ["0042"]
 
 
 def test_misconceptions_are_grouped_by_hint():

@@ -14,8 +14,9 @@ import pytest
 
 from minilayup.course.grading.download import match_download
 from minilayup.course.grading.gradebook import Gradebook
-from minilayup.course.grading.runner import Settings, grade_download
+from minilayup.course.grading.runner import grade_download
 from minilayup.course.grading.sandbox import Limits
+from minilayup.course.grading.settings import Settings
 
 
 def write_notebook(path, texts):
@@ -28,7 +29,7 @@ def write_notebook(path, texts):
 
 def grade(received, book, **options):
     settings = Settings(**options)
-    with match_download(received, book, lessons=settings.lessons) as download:
+    with match_download(received, book, settings) as download:
         return grade_download(download, book, settings, lambda record, remaining: None)
 
 

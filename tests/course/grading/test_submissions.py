@@ -10,10 +10,15 @@ import pytest
 
 from minilayup.course.grading.contents import open_submission
 from minilayup.course.grading.notebook import Unreadable, read_notebook
-from minilayup.course.grading.submissions import find_submissions
+from minilayup.course.grading.submissions import open_download
 from minilayup.errors import ArgumentError
 
 CELLS = ["answer_04_1 = 8  # η·λ", 'check("04.1", answer_04_1)']
+
+
+def find_submissions(folder):
+    with open_download(folder, is_known=lambda name: False, excluded=()) as submissions:
+        return submissions
 
 
 def make_notebook(cells=CELLS, **fields):

@@ -7,11 +7,9 @@ import nbformat
 import pytest
 
 from minilayup.course.exercise import Verdict
-from minilayup.course.grading.gradebook import Gradebook
 from minilayup.course.grading.judge import Judgment
 from minilayup.course.grading.notebook import SEED_VERSION_KEY
 from minilayup.course.grading.parameters import derive_parameters
-from minilayup.course.grading.report import write_tables
 from tests.course.grading.harness import CANVAS_ROSTER, KEY, make_notebook, solve
 
 
@@ -37,7 +35,7 @@ def test_canvas_import_of_a_lesson_has_no_other_column_and_no_empty_cell(course)
     assert str(course.out / "canvas" / "07.csv") in output
     assert "04.csv" not in output
     assert "canvas.csv" not in output  # Importing it would clear grades of other weeks.
-    assert course.out / "canvas.csv" in write_tables(Gradebook(course.out))
+    assert (course.out / "canvas.csv").exists()
     assert "berganna_101" in output.partition("Not in the zip")[2]
 
 
