@@ -7,9 +7,22 @@ import torch
 from torch import Tensor, nn
 
 from minilayup import LayUp, Task
-from minilayup.course.figures.gossip_steps import OneSided
-from minilayup.gossip import Exchange
+from minilayup.gossip import Exchange, Message
 from minilayup.topology import peers_of
+from minilayup.weights.replica import Layer
+
+
+class OneSided(Exchange):
+    """An exchange rule for demonstrations: the receiver moves to the midpoint and the sender does not change."""
+
+    conserves = "nothing"
+
+    def send(self, i: int, j: int, mine: Layer) -> Message | None:
+        return Message(mine.flat)
+
+    def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
+        theirs.flat.lerp_(message.flat, 0.5)
+        return None
 
 
 @dataclass(frozen=True)

@@ -18,11 +18,12 @@ from typing import Any, NamedTuple
 
 import torch
 from rates import count_saved
+from steady_state import ideal
 from store import round_floats, write
 
 import minilayup as lu
 from minilayup import course
-from minilayup.course.figures.forward_backward import ideal, virtual_run
+from minilayup.course.figures.forward_backward import virtual_run
 from minilayup.display.json_output import machine_info
 from minilayup.experiments.footprint import Saved
 from minilayup.runtime.costs import measure

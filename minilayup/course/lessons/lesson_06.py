@@ -14,7 +14,7 @@ from torch import Tensor
 from ...runtime.scheduling.clocks import VirtualClock
 from ...runtime.scheduling.threads import Deadlock, Program, ProgramError
 from ..exercise import Asked, Exercise, has_length
-from ..figures.forward_backward import VirtualRun, ideal, virtual_run
+from ..figures.forward_backward import VirtualRun, limits, virtual_run
 from .checking import Problem, expects, in_case, is_within, require_function, require_keys, require_numbers
 
 SEEDS = range(3)
@@ -51,7 +51,7 @@ def _check_prediction(answer: Any, backward_ms: float, slack: float, mb: float) 
     t_b = backward_ms / 1000
     runs = _simulate(FORWARD, BACKWARD, int(slack), t_f, t_b)
     in_flight = fmean(run.in_flight for run in runs)
-    rate = fmean(run.rate * run.speed(CORES) for run in runs)
+    rate = fmean(run.throughput(CORES) for run in runs)
     correct = {"batches/s": rate, "in flight": in_flight, "MB": mb * in_flight}
 
     yours = ", ".join(f"{answer[key]:g} {key}" for key in KEYS)
@@ -142,7 +142,7 @@ def _evaluate_layout(machine: str, layout: Any) -> tuple[str, str]:
 
     forward, backward, slack = layout
     runs = _simulate(forward, backward, slack, FORWARD_SECONDS, BACKWARD_SECONDS)
-    rate = fmean(run.rate * run.speed(target.cores) for run in runs)
+    rate = fmean(run.throughput(target.cores) for run in runs)
     tau = fmean(run.staleness for run in runs)
     summary = f"F = {forward}, B = {backward}, {sum(layout)} views, {rate:.0f} batches/s, mean staleness {tau:.1f}"
     if sum(layout) > target.max_views:
@@ -152,7 +152,8 @@ def _evaluate_layout(machine: str, layout: Any) -> tuple[str, str]:
             f"There is memory for only F + B + slack = {target.max_views} views. Do you need {excess}?",
         )
     if rate < target.min_rate:
-        limit = ideal(forward, backward, FORWARD_SECONDS, BACKWARD_SECONDS, slack, target.cores).limit
+        allowed = limits(forward, backward, FORWARD_SECONDS, BACKWARD_SECONDS, target.cores)
+        limit = min(allowed, key=allowed.__getitem__)
         return summary, f"The target is {target.min_rate:g} batches/s. Your bottleneck is {limit}."
     if tau > target.max_staleness:
         return summary, (

@@ -8,7 +8,7 @@ from typing import Any
 
 from ...topology import peers_of
 from ..exercise import Asked, Exercise, has_length
-from ..figures.gossip_steps import Gossip, exchanges_to_agree
+from ..figures.gossip_steps import exchanges_to_agree
 from .checking import Problem, expects, format_near, require_number
 
 
@@ -18,24 +18,22 @@ def _check_lost_message(answer: Any, x0: float, x1: float, x2: float) -> str:
     """Check exercise 08.1, in which the student predicts the result of push-sum after a lost message.
 
     Three workers start at ``x0``, ``x1`` and ``x2``. Worker 0 sends to worker 1, whose message to worker 2 is then
-    lost. The answer is the value to which they converge. It passes if it matches the simulated value.
+    lost. The answer is the value to which they converge. It passes if it matches their weighted mean.
     """
-    start = [x0, x1, x2]
     require_number(answer, "Submit one number, such as 4.5.")
 
-    gossip = Gossip("push-sum", "complete", 3, lost=2, start=start)
-    for pair in ((0, 1), (1, 2)):
-        gossip.step(pair)
-
-    state = gossip.state()
-    if _matches(answer, state.mean):
+    # Each message carries half of its sender's mass, so worker 1 has 1.5 before it sends.
+    masses = [0.5, 0.75, 1.0]
+    values = [x0, (0.5 * x0 + x1) / 1.5, x2]
+    weighted_sum = sum(mass * x for mass, x in zip(masses, values))
+    if _matches(answer, weighted_sum / sum(masses)):
         return f"{answer:g}"
 
-    if _matches(answer, sum(start) / 3):
+    if _matches(answer, (x0 + x1 + x2) / 3):
         hint = "That is the mean of the initial values. What did the lost message carry besides a number?"
-    elif _matches(answer, sum(mass * x for mass, x in zip(state.weights, state.values)) / 3):
+    elif _matches(answer, weighted_sum / 3):
         hint = "You divided by 3, the initial total mass. How much mass is left after the loss?"
-    elif _matches(answer, sum(state.values) / 3):
+    elif _matches(answer, sum(values) / 3):
         hint = "That is the unweighted mean after the loss. Do all three values count the same in push-sum?"
     else:
         hint = (

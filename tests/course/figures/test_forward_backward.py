@@ -3,9 +3,10 @@
 from statistics import fmean
 
 import pytest
+from steady_state import ideal
 
 import minilayup as lu
-from minilayup.course.figures.forward_backward import ideal, virtual_run
+from minilayup.course.figures.forward_backward import virtual_run
 
 
 @pytest.mark.sampled

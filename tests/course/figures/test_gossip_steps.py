@@ -1,11 +1,12 @@
-"""The gossip simulation behind the checks of lesson 08 conserves and mixes as theory predicts."""
+"""The library's exchange rules conserve and mix as the checks of lesson 08 assume."""
 
 from statistics import fmean, pvariance
 
 import pytest
 
-from minilayup import theory
-from minilayup.course.figures.gossip_steps import Gossip, contraction
+from minilayup import course, theory
+from minilayup.course.figures.gossip_steps import contraction
+from tests.course.figures.scalar_gossip import Gossip
 
 
 def simulate(steps, *arguments, **options):
@@ -36,3 +37,16 @@ def test_variance_shrinks_at_least_by_the_contraction(graph, low):
     remaining = fmean(pvariance(state.values) for state in ends) / (7 / 64)  # The initial variance is 7/64.
     assert low < remaining / contraction(graph, 8) ** 15 < 1.2
     assert contraction("complete", 8) == pytest.approx(theory.pair_contraction(8))
+
+
+@pytest.mark.parametrize("start", [[6, 0, 3], [900, -200, 500]])
+def test_lost_message_exercise_agrees_with_push_sum(start):
+    gossip = Gossip("push-sum", "complete", 3, lost=2, start=start)
+    gossip.step((0, 1))
+    gossip.step((1, 2))
+    values, masses, mean = gossip.state()
+
+    exercise = course.open("08").exercises["08.1"].with_numbers(dict(zip(("x0", "x1", "x2"), start)))
+    assert exercise.grade(mean).passed
+    assert "divided by 3" in exercise.grade(sum(mass * x for mass, x in zip(masses, values)) / 3).hint
+    assert "unweighted mean" in exercise.grade(fmean(values)).hint

@@ -10,8 +10,8 @@ import node
 import pytest
 from influence import one_sided_influence
 
-from minilayup.course.figures.gossip_steps import RULES, Gossip
 from minilayup.topology import TOPOLOGIES, peers_of
+from tests.course.figures.scalar_gossip import RULES, Gossip
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 
