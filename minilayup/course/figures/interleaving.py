@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ...errors import choose
 from .browser import Living
 
 START = 64.0  # Initial value of the shared weight w. The loss is w²/2, so the gradient is w.
@@ -24,24 +23,20 @@ class Step(NamedTuple):
     """One operation of a thread and the shared state after it.
 
     Attributes:
-        thread: ``"A"`` or ``"B"``.
         kind: ``"read"``, ``"compute"`` or ``"write"``.
         update: Name of the update that the operation belongs to, such as ``"A1"``.
         w: The shared weight.
-        version: Number of writes to the shared weight so far.
-        read: The version that this update read.
         staleness: Staleness of a write, or -1 for other operations.
         kept: Names of the updates that ``w`` contains.
+        lost: Number of updates that have been written, but that ``w`` does not contain.
     """
 
-    thread: str
     kind: str
     update: str
     w: float
-    version: int
-    read: int
     staleness: int
     kept: frozenset[str]
+    lost: int
 
 
 def interleave(moves: str, write: str) -> list[Step]:
@@ -52,7 +47,6 @@ def interleave(moves: str, write: str) -> list[Step]:
         write: ``"add in place"`` subtracts ``ETA * gradient`` from the current weight. ``"store a copy"`` subtracts it
             from the value that the thread read, and overwrites the weight with the result.
     """
-    choose("write", write, WRITES)
     w = START
     version = 0
     kept = frozenset[str]()
@@ -77,7 +71,5 @@ def interleave(moves: str, write: str) -> list[Step]:
             w -= ETA * read_w
             version += 1
             kept |= {update}
-        steps.append(
-            Step(thread, kind, update, w=w, version=version, read=read_version, staleness=staleness, kept=kept)
-        )
+        steps.append(Step(kind, update, w, staleness, kept, lost=version - len(kept)))
     return steps

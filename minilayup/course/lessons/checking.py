@@ -25,6 +25,8 @@ from torch import Tensor
 from ...experiments.trials import expect_divergence
 from ...methods import Method
 from ...rules import SGD
+from ...runtime.scheduling.clocks import VirtualClock
+from ...runtime.scheduling.threads import Deadlock, Program, ProgramError
 from ...task import Task
 from ...trainer.results.result import Result
 from ...trainer.train import train
@@ -90,6 +92,11 @@ def require_number(answer: Any, hint: str) -> None:
         raise Problem(f"{answer!r}, which is not a number", hint)
 
 
+def is_count(answer: Any) -> bool:
+    """Return whether an answer is a positive whole number, such as 3 or 3.0."""
+    return is_number(answer) and answer >= 1 and answer % 1 == 0
+
+
 def require_keys(answer: Any, keys: Collection[str], hint: str) -> None:
     """Raise `Problem` unless an answer is a dict with exactly these keys."""
     if isinstance(answer, dict) and (missing := [repr(key) for key in keys if key not in answer]):
@@ -141,6 +148,30 @@ def is_close(first: Tensor, second: Tensor) -> bool:
 def flatten(tensors: Iterable[Tensor]) -> Tensor:
     """Concatenate tensors of any shapes into a new vector."""
     return torch.cat([tensor.flatten() for tensor in tensors])
+
+
+def project(vector: Tensor, reference: Tensor) -> float:
+    """Return the factor c for which ``c * reference`` is closest to a vector."""
+    return float(vector @ reference / (reference @ reference))
+
+
+def run_threads(
+    clock: VirtualClock, bodies: Iterable[Callable[[], None]], tick: Callable[[], None] = lambda: None
+) -> bool:
+    """Run each function in its own thread on a virtual clock, and return False if the threads deadlock.
+
+    The calling thread runs ``tick`` about ten times per second.
+
+    Raises:
+        ProgramError: If a function raises an exception.
+    """
+    try:
+        clock.run([Program(i, body, index=i) for i, body in enumerate(bodies)], tick)
+    except ProgramError as error:
+        if isinstance(error.__cause__, Deadlock):
+            return False
+        raise
+    return True
 
 
 @expect_divergence()

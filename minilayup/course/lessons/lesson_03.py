@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import random
 import threading
+from collections.abc import Sequence
 from itertools import permutations
 from typing import Any
 
@@ -20,16 +21,17 @@ INTERLEAVING_PARAMETERS = {
 }
 
 
-def _items(moves: int) -> dict[str, tuple[str, str, str]]:
-    """Return the questions of exercise 03.1 as {letter: (thread order, write mode, quantity to predict)}."""
-    alternating = "ABABAB"
-    delayed = "A" + "B" * moves + "AA"
+def _simulate(start: float, moves: int) -> dict[str, float]:
+    """Return the correct answer to exercise 03.1."""
+    stored = interleave("ABABAB", STORE)
+    added = interleave("ABABAB", ADD)
+    delayed = interleave("A" + "B" * moves + "AA", STORE)
     return {
-        "a": (alternating, STORE, "lost"),
-        "b": (alternating, ADD, "lost"),
-        "c": (alternating, ADD, "stale"),
-        "d": (delayed, STORE, "lost"),
-        "e": (delayed, STORE, "w"),
+        "a": stored[-1].lost,
+        "b": added[-1].lost,
+        "c": sum(step.staleness > 0 for step in added),
+        "d": delayed[-1].lost,
+        "e": delayed[-1].w * start / START,
     }
 
 
@@ -61,21 +63,14 @@ def _check_interleavings(answer: Any, start: float, moves: float) -> str:
     The answer is a dict with a number for each question, "a" to "e": a count of lost updates, a count of stale updates
     or the final weight. It passes if all five equal the simulated values.
     """
-    items = _items(int(moves))
+    items = _simulate(start, int(moves))
     require_keys(answer, items, "Keep the stub's keys and fill in a number for each.")
 
     wrong = []
-    for item, (order, write, quantity) in items.items():
+    for item, correct in items.items():
         value = answer[item]
         if not is_number(value):
             raise Problem(f"{item} is {value!r}, which is not a number", "Give one number per key.")
-        steps = interleave(order, write)
-        writes = [step for step in steps if step.kind == "write"]
-        correct = {
-            "lost": len(writes) - len(steps[-1].kept),
-            "stale": sum(step.staleness > 0 for step in writes),
-            "w": steps[-1].w * start / START,
-        }[quantity]
         if not is_within(value, correct, 1e-6):
             wrong.append(item)
 
@@ -127,10 +122,9 @@ HINTS = {
 }
 
 
-def _draw_pairs(rng: random.Random) -> list[tuple[int, int]]:
+def _draw_pairs(rng: random.Random) -> list[Sequence[int]]:
     """Draw the four pairs of distinct indices into `SharedNumbers` that one worker updates."""
-    draws = [rng.sample(range(4), 2) for _ in range(4)]
-    return [(i, j) for i, j in draws]
+    return [rng.sample(range(4), 2) for _ in range(4)]
 
 
 @expects(EXPECTED_UPDATE)
@@ -182,7 +176,7 @@ def _check_worst_order(answer: Any) -> str:
         raise Problem(repr(answer), hint)
 
     last = interleave(answer, STORE)[-1]
-    lost = 6 - len(last.kept)
+    lost = last.lost
     hints = {
         0: "An update is lost only if two updates overlap: both threads read before either one writes.",
         1: "A late store erases all updates since its thread's read. How many can you fit in between?",

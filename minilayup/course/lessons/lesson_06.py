@@ -12,10 +12,9 @@ import torch
 from torch import Tensor
 
 from ...runtime.scheduling.clocks import VirtualClock
-from ...runtime.scheduling.threads import Deadlock, Program, ProgramError
 from ..exercise import Asked, Exercise, has_length
 from ..figures.forward_backward import VirtualRun, limits, virtual_run
-from .checking import Problem, expects, in_case, is_within, require_function, require_keys, require_numbers
+from .checking import Problem, expects, in_case, is_within, require_function, require_keys, require_numbers, run_threads
 
 SEEDS = range(3)
 
@@ -227,18 +226,6 @@ class Site:
         """Yield batch indices from an iterator that all threads share."""
         yield from self._left
 
-    def run(self, bodies: list[Callable[[], None]]) -> None:
-        """Run each function in its own thread until all finish. Raise `ProgramError` if one of them fails."""
-        until = time.monotonic() + 15.0  # Keeps an infinite loop from hanging the notebook.
-
-        def tick() -> None:
-            if time.monotonic() > until:
-                raise TimeoutError("the threads did not finish within 15 s, so one of them may loop forever")
-
-        kinds = ["forward"] * self.forward + ["backward"] * self.backward
-        programs = [Program(k, body, kind, k) for k, (body, kind) in enumerate(zip(bodies, kinds))]
-        self.clock.run(programs, tick)
-
 
 @expects(
     "all 60 batches trained once, with the views of each forward thread's own pool, at about 1 batch per virtual "
@@ -269,17 +256,19 @@ def _run_view_pool(connect: Callable[[Site], Any], site: Site) -> str:
     if not isinstance(bodies, list) or len(bodies) != site.forward + site.backward or not all(map(callable, bodies)):
         raise Problem(f"a function that returns {bodies!r}", "Return a list with one function per thread.")
 
-    try:
-        site.run(bodies)
-    except ProgramError as error:
-        if isinstance(error.__cause__, Deadlock):
-            raise Problem(
-                f"deadlock after {len(site.done)} of 60 batches: every remaining thread waits on a queue",
-                "A forward thread waits while its pool is empty. Follow one view: when does it enter which pool?"
-                if len(site.done) < site.count
-                else "A loop over a queue ends only if the number of close() calls equals its number of producers.",
-            ) from None
-        raise
+    until = time.monotonic() + 15.0  # Keeps an infinite loop from hanging the notebook.
+
+    def tick() -> None:
+        if time.monotonic() > until:
+            raise TimeoutError("the threads did not finish within 15 s, so one of them may loop forever")
+
+    if not run_threads(site.clock, bodies, tick):
+        raise Problem(
+            f"deadlock after {len(site.done)} of 60 batches: every remaining thread waits on a queue",
+            "A forward thread waits while its pool is empty. Follow one view: when does it enter which pool?"
+            if len(site.done) < site.count
+            else "A loop over a queue ends only if the number of close() calls equals its number of producers.",
+        )
 
     if sorted(site.done) != list(range(site.count)):
         raise Problem(

@@ -65,12 +65,18 @@ def _check_relative_throughput(answer: Any, forward: float, backward: float, bet
     raise Problem(f"{answer:g}", hint)
 
 
-def _paired_test(larger: list[float], smaller: list[float]) -> str:
-    """Test the claim that ``larger`` exceeds ``smaller``, paired by seed, and return one of `ANSWERS`.
+def _get_differences(claim: str) -> list[float]:
+    """Return, for each seed, the stored rate that a claim says is larger minus the other method's rate."""
+    threads, larger, smaller = CLAIMS[claim]
+    results = stored("lesson07")["threads"][threads]
+    return [first - second for first, second in zip(results[larger]["rates"], results[smaller]["rates"], strict=True)]
 
-    The mean difference is significant if it is more than `T_LIMIT` standard errors away from zero.
+
+def _paired_test(differences: list[float]) -> str:
+    """Test the claim that the mean of paired differences is positive, and return one of `ANSWERS`.
+
+    The mean is significant if it is more than `T_LIMIT` standard errors away from zero.
     """
-    differences = [first - second for first, second in zip(larger, smaller, strict=True)]
     mean = statistics.fmean(differences)
     error = statistics.stdev(differences) / len(differences) ** 0.5
     if abs(mean) <= T_LIMIT * error:
@@ -94,21 +100,13 @@ def _check_claims(answer: Any) -> str:
     if unknown:
         raise Problem(f"{unknown[0]!r}, which is not an option", "Use one of the three strings.")
 
-    results = stored("lesson07")["threads"]
-    wrong = [
-        claim
-        for claim, (threads, *methods) in CLAIMS.items()
-        if answer[claim] != _paired_test(*(results[threads][method]["rates"] for method in methods))
-    ]
+    wrong = [claim for claim in CLAIMS if answer[claim] != _paired_test(_get_differences(claim))]
     yours = f"{len(CLAIMS) - len(wrong)} of {len(CLAIMS)} are correct"
     if not wrong:
         return yours
 
-    threads, *methods = CLAIMS[wrong[0]]
-    first, second = (statistics.fmean(results[threads][method]["rates"]) for method in methods)
-    hint = (
-        f"Claim {wrong[0]} is the first that differs from the paired test. Its mean difference is {first - second:.4f}."
-    )
+    mean = statistics.fmean(_get_differences(wrong[0]))
+    hint = f"Claim {wrong[0]} is the first that differs from the paired test. Its mean difference is {mean:.4f}."
     raise Problem(yours, hint)
 
 

@@ -1,4 +1,4 @@
-"""A simulated GPU and exercise checks for lesson 10: utilization, timing and streams."""
+"""Exercise checks for lesson 10: utilization, timing and streams."""
 
 from __future__ import annotations
 
@@ -6,39 +6,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ..exercise import Asked, Exercise, has_length, is_number, to_builtin
-from .checking import Problem, expects, format_near, is_within, require_function, require_numbers
+from .checking import Problem, expects, format_near, is_count, is_within, require_function, require_numbers
 from .student_prefetch import check_prefetch
-
-
-class PretendGPU:
-    """A simulated GPU with its own clock, for practicing GPU timing on any machine. All times are in milliseconds.
-
-    As with a CUDA stream, `launch` enqueues work and returns immediately, and `synchronize` waits for that work.
-
-    Args:
-        queued: The duration of the work that is already in the stream.
-    """
-
-    def __init__(self, queued: float = 0.0) -> None:
-        self._now = 0.0
-        self._busy_until = queued
-
-    def now(self) -> float:
-        """Return the simulated wall-clock time in milliseconds, the counterpart of ``time.perf_counter()``."""
-        return self._now
-
-    def compute(self, ms: float) -> None:
-        """Simulate ``ms`` milliseconds of CPU work in the calling thread, such as preparing the next batch."""
-        self._now += ms
-
-    def launch(self, ms: float) -> None:
-        """Enqueue ``ms`` milliseconds of GPU work, which starts once all earlier work has finished."""
-        self._busy_until = max(self._busy_until, self._now) + ms
-
-    def synchronize(self) -> None:
-        """Wait until all enqueued GPU work has finished, like ``torch.cuda.synchronize()``."""
-        self._now = max(self._now, self._busy_until)
-
 
 # -- 10.1 --------------------------------------------------------------------------------------------------------------
 BF16_PEAK = 312  # Peak TFLOP/s of an A100 in bfloat16, the format that the exercise uses.
@@ -123,27 +92,33 @@ OVERLAP_HINT = (
 )
 
 
-class _RecordingGPU(PretendGPU):
-    """A simulated GPU that logs the calls made by a student's timing function.
+class _RecordingGPU:
+    """A simulated GPU with its own clock, which logs the calls made by a student's timing function.
 
     A training step logs "step". Reading the clock logs "busy" if GPU work is pending, and "idle" otherwise.
     """
 
     def __init__(self, workload: _Workload) -> None:
-        super().__init__(workload.queued_ms)
         self.log: list[str] = []
         self._workload = workload
         self._warmup_ms = workload.warmup_ms
+        self._now = 0.0
+        self._busy_until = workload.queued_ms
 
     def now(self) -> float:
+        """Return the simulated wall-clock time in milliseconds, the counterpart of ``time.perf_counter()``."""
         self.log.append("busy" if self._busy_until > self._now else "idle")
-        return super().now()
+        return self._now
+
+    def synchronize(self) -> None:
+        """Wait until all enqueued GPU work has finished, like ``torch.cuda.synchronize()``."""
+        self._now = max(self._now, self._busy_until)
 
     def step(self) -> None:
-        """Simulate one training step: prepare a batch on the CPU, then launch the forward and backward passes."""
+        """Simulate one training step: prepare a batch on the CPU, then enqueue its passes after all earlier work."""
         self.log.append("step")
-        self.compute(self._workload.cpu_ms)
-        self.launch(self._workload.gpu_ms + self._warmup_ms)
+        self._now += self._workload.cpu_ms
+        self._busy_until = max(self._busy_until, self._now) + (self._workload.gpu_ms + self._warmup_ms)
         self._warmup_ms = 0.0
 
 
@@ -209,7 +184,7 @@ def _check_gpu_sharing(answer: Any) -> str:
     The answer is (worker count, batch size). It passes if the run fits in `MEMORY_GB` gigabytes and trains at least
     `TARGET` samples per second in the steady state.
     """
-    if not has_length(answer, 2) or not all(is_number(n) and n > 0 and n % 1 == 0 for n in answer) or answer[0] > 64:
+    if not has_length(answer, 2) or not all(map(is_count, answer)) or answer[0] > 64:
         raise Problem(f"{answer!r}", "Give two integers, (workers, batch size), with at most 64 workers.")
 
     workers, batch_size = answer

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 
 from ...runtime.comm.transport import Link
 from ...tasks import language_model_loss
-from ..exercise import Asked, Exercise, is_number
-from .checking import Problem, expects, is_within, require_function, require_numbers
+from ..exercise import Asked, Exercise
+from .checking import Problem, expects, is_count, is_within, require_function, require_numbers
 
 
 # -- 11.1 --------------------------------------------------------------------------------------------------------------
@@ -170,7 +170,7 @@ def _check_local_steps(answer: Any) -> str:
     The answer is the number of local steps between all-reduces. It passes if it is the smallest for which communication
     takes at most 10% of the time.
     """
-    if not is_number(answer) or not 1 <= answer < math.inf or answer != int(answer):
+    if not is_count(answer):
         raise Problem(f"{answer!r}, which is not a number of steps", "Give one positive integer.")
     wait = _wait_fraction(answer)
     wait_with_fewer = _wait_fraction(answer - 1)

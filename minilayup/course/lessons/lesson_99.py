@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 
-from ..exercise import Asked, Exercise, is_number
+from ..exercise import Asked, Exercise
 from ..figures.claims import Claim, Register, measure
 from ..figures.verdict import describe_verdict, half_width, interval, verdict
 from ..resources import stored
-from .checking import Problem, expects, format_near, require_function
+from .checking import Problem, expects, format_near, is_count, require_function
 
 
 # -- 99.1 --------------------------------------------------------------------------------------------------------------
@@ -25,7 +25,7 @@ def _check_seed_count(answer: Any, claimed: float, true: float, deviation: float
     The answer is a seed count. It passes if it is the smallest whose 95% confidence interval is narrow enough to tell
     the ``claimed`` speedup from the ``true`` one.
     """
-    if not is_number(answer) or not 1 <= answer < 1e6 or answer != int(answer):
+    if not is_count(answer) or answer >= 1e6:
         raise Problem(f"{answer!r}, which is not a number of seeds", "Give a positive integer.")
 
     seeds = int(answer)

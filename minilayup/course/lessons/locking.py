@@ -12,9 +12,9 @@ from types import FrameType
 from typing import Any
 
 from ...runtime.scheduling.clocks import VirtualClock
-from ...runtime.scheduling.threads import Clock, Deadlock, Program, ProgramError
+from ...runtime.scheduling.threads import Clock, Program
 from ..exercise import LIBRARY_PATHS
-from .checking import Problem
+from .checking import Problem, run_threads
 
 
 class Lock:
@@ -93,7 +93,7 @@ class Trial:
         seconds: The duration in virtual seconds.
     """
 
-    def __init__(self, update: Update, pairs: Sequence[Sequence[tuple[int, int]]], seed: int | None) -> None:
+    def __init__(self, update: Update, pairs: Sequence[Sequence[Sequence[int]]], seed: int | None) -> None:
         self._update = update
         self._seed = seed
         self._clock = VirtualClock()
@@ -101,17 +101,12 @@ class Trial:
         self._real_locks = _find_real_locks(update)
         self._numbers = SharedNumbers(self._clock)
 
-        programs = [Program(k, partial(self._work, k, pairs[k]), index=k) for k in range(len(pairs))]
-        try:
-            self._clock.run(programs)
-        except ProgramError as error:
-            if isinstance(error.__cause__, Deadlock):
-                waits = sorted((p.worker, k) for k, lock in enumerate(self._locks) for p in lock.waiting)
-                raise Problem(
-                    "deadlock: " + "; ".join(f"worker {worker} waits for lock {k}" for worker, k in waits),
-                    "Which locks does each worker hold while it waits, and in which order does it acquire them?",
-                ) from None
-            raise
+        if not run_threads(self._clock, [partial(self._work, worker, own) for worker, own in enumerate(pairs)]):
+            waits = sorted((p.worker, k) for k, lock in enumerate(self._locks) for p in lock.waiting)
+            raise Problem(
+                "deadlock: " + "; ".join(f"worker {worker} waits for lock {k}" for worker, k in waits),
+                "Which locks does each worker hold while it waits, and in which order does it acquire them?",
+            )
 
         self.seconds = self._clock.ended
         touched = [k for updates in pairs for pair in updates for k in pair]
@@ -120,7 +115,7 @@ class Trial:
         self.lost = sum(abs(number + touched.count(k)) for k, number in enumerate(self._numbers))
         self.stale = self._numbers.stale
 
-    def _work(self, worker: int, pairs: Sequence[tuple[int, int]]) -> None:
+    def _work(self, worker: int, pairs: Sequence[Sequence[int]]) -> None:
         rng = random.Random(f"worker {worker} of {self._seed}")
         calls = 0
 

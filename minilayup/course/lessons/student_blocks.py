@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from ...host.process_state import preserve_torch_state, seeded
 from ..resources import small_task
-from .checking import Problem, expects, flatten, in_case, require_function
+from .checking import Problem, expects, flatten, in_case, project, require_function
 
 Learn = Callable[[Sequence[nn.Module], Sequence[nn.Linear], Tensor, Tensor], Any]
 
@@ -69,12 +69,11 @@ def _flat_gradients(layers: Sequence[nn.Module]) -> list[Tensor]:
 
 def _learn_correctly(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linear], x: Tensor, y: Tensor) -> None:
     """Compute the reference gradients of block-local learning."""
-    outputs = []
-    for block in blocks:
-        outputs.append(block(x))
-        x = outputs[-1].detach()  # No graph connects the stages.
-    logits = [F.linear(output, layer.weight.T) for output, layer in zip(outputs, feedback)]
-    torch.stack([F.cross_entropy(block_logits, y) for block_logits in (*logits, outputs[-1])]).sum().backward()
+    for block, layer in zip(blocks, feedback):
+        output = block(x)
+        F.cross_entropy(output @ layer.weight, y).backward()
+        x = output.detach()  # No graph connects the stages.
+    F.cross_entropy(blocks[-1](x), y).backward()
 
 
 def _learn_by_imitation(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linear], x: Tensor, y: Tensor) -> None:
@@ -154,7 +153,7 @@ def _compare_gradients(label: str, grads: list[Tensor], reference: Sequence[nn.M
 
 def _scale_factor(vector: Tensor, reference: Tensor) -> float:
     """Return c such that ``vector ≈ c * reference``, or 0 if the vectors are not collinear."""
-    factor = float(vector @ reference / (reference @ reference))
+    factor = project(vector, reference)
     tolerance = 1e-4 * float(vector.abs().max())
     return factor if torch.allclose(vector, factor * reference, rtol=1e-3, atol=tolerance) else 0.0
 

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from ...host.process_state import preserve_torch_state
 from ..exercise import explain_error
-from .checking import Problem, accepts_arguments, expects, flatten, format_near, in_case, is_close
+from .checking import Problem, accepts_arguments, expects, flatten, format_near, in_case, is_close, project
 from .thread_monitor import Aborted, get_call_site
 from .thread_stepper import ThreadStepper
 
@@ -305,7 +305,7 @@ class _Trial:
         if is_close(change, expected):
             return None
 
-        factor = (change @ expected / (expected @ expected)).item()
+        factor = project(change, expected)
         if is_close(change, factor * expected):
             hint = "Each step must change the weights by -lr times its batch's gradient, for any number of threads."
             return Problem(f"the weights change by {format_near(factor, 1, 3)} times the sum of the SGD updates", hint)

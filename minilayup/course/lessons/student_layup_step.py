@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -53,7 +54,7 @@ ERROR_HINTS = {
     ),
 }
 
-Weights = list[list[Tensor]]  # Indexed [worker][parameter].
+Weights = list[list[Tensor]]  # Indexed [parameter][worker].
 
 
 @dataclass
@@ -104,7 +105,7 @@ class Cluster:
         def on_layer_finished(first: int, _: Tensor) -> None:
             record = self.records[worker]
             snapshot = record.snapshots.setdefault(first, self.copy_weights())
-            record.has_update |= not snapshot[worker][-1].equal(record.before[worker][-1])
+            record.has_update |= not snapshot[-1][worker].equal(record.before[-1][worker])
             self.monitor.block(lambda: not (record.pauses and record.has_update))
 
         def watch_activation(first: int, module: nn.Module, inputs: Any, output: Tensor) -> None:
@@ -118,14 +119,17 @@ class Cluster:
         replica[1].register_forward_hook(partial(watch_activation, 2))
         replica[3].register_forward_hook(partial(watch_activation, 4))
 
+    def get_parameters(self) -> Iterator[tuple[Tensor, ...]]:
+        """Yield each parameter as a tuple with one tensor per replica."""
+        return zip(*(replica.parameters() for replica in self.replicas))
+
     def copy_weights(self) -> Weights:
         """Return a copy of every replica's parameters."""
-        return [[parameter.detach().clone() for parameter in replica.parameters()] for replica in self.replicas]
+        return [[parameter.detach().clone() for parameter in copies] for copies in self.get_parameters()]
 
     def count_hooks(self) -> int:
         """Return the largest number of hooks that the student has registered on one parameter."""
-        parameters = (parameter for replica in self.replicas for parameter in replica.parameters())
-        return max(len(parameter._post_accumulate_grad_hooks or ()) for parameter in parameters)
+        return max(len(parameter._post_accumulate_grad_hooks or ()) for parameter in chain(*self.get_parameters()))
 
     def start(self, worker: int, peer: int | None, pause: bool = False) -> threading.Thread:
         """Start a worker's step in a new thread, so that a deadlock does not block the check.
@@ -193,20 +197,19 @@ def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[
     """
     cluster.finish(cluster.start(worker, peer))
     record = cluster.records[worker]
-    before = record.before
     after = cluster.copy_weights()
 
     if len(record.gradients) < len(NAMES):
         hint = "The step must compute the loss with replicas[i], and then call loss.backward()."
         raise Problem(f"replica {worker} received no gradients", hint)
-    gradients = _compute_gradients(before[worker], cluster.batches[worker])
+    gradients = _compute_gradients([copies[worker] for copies in record.before], cluster.batches[worker])
     if not all(is_close(record.gradients[index], gradient) for index, gradient in enumerate(gradients)):
         hint = "The check differentiates F.cross_entropy(model(x), y), a mean, at the weights from before the step."
         raise Problem("the gradients are not those of the replica's cross-entropy loss", hint)
 
     for index in reversed(range(len(NAMES))):
-        old = [weights[index] for weights in before]
-        new = [weights[index] for weights in after]
+        old = record.before[index]
+        new = after[index]
         if not all(map(is_close, new, _apply_layup(old, gradients[index], worker, peer))):
             if peer is None:
                 description, hint = _diagnose_update(old, new, gradients[index], previous.get(index), worker)
@@ -215,25 +218,25 @@ def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[
             raise Problem(f"{NAMES[index]} {description}", hint)
 
     _check_storage(cluster)
-    _check_timing(record, before, after, worker)
+    _check_timing(record, after, worker)
     return record.gradients
 
 
 def _check_storage(cluster: Cluster) -> None:
-    for name, copies in zip(NAMES, zip(*(replica.parameters() for replica in cluster.replicas))):
+    for name, copies in zip(NAMES, cluster.get_parameters()):
         if len({parameter.data_ptr() for parameter in copies}) < WORKERS:
             hint = "Assigning one tensor to both .data attributes ties the replicas together. Modify each in place."
             raise Problem(f"two replicas now share the memory of {name}", hint)
 
 
-def _check_timing(record: StepRecord, before: Weights, after: Weights, worker: int) -> None:
+def _check_timing(record: StepRecord, after: Weights, worker: int) -> None:
     """Check that each layer had its final values, in all replicas, before the backward pass left that layer."""
     for first, snapshot in record.snapshots.items():
         for index in range(first, len(NAMES)):
-            if is_close(snapshot[worker][index], before[worker][index]):
+            if is_close(snapshot[index][worker], record.before[index][worker]):
                 hint = "That is a whole-model update. Update each parameter in its own hook, which backward() calls."
                 raise Problem(f"{NAMES[index]} is not yet updated when the backward pass leaves its layer", hint)
-            if not all(is_close(then[index], now[index]) for then, now in zip(snapshot, after)):
+            if not all(map(is_close, snapshot[index], after[index])):
                 hint = "That is a whole-model exchange. Average each parameter in its hook, right after its update."
                 raise Problem(f"{NAMES[index]} is not yet averaged when the backward pass leaves its layer", hint)
 
@@ -257,11 +260,11 @@ def _check_concurrent_steps(cluster: Cluster) -> None:
         updates = [(inner.gradients[index], 2, 0), (outer.gradients[index], 0, 2)]
         if index >= len(NAMES) - 2:  # Worker 0 had finished the last layer before the pause.
             updates.reverse()
-        expected = [weights[index] for weights in before]
+        expected = before[index]
         for gradient, worker, peer in updates:
             expected = _apply_layup(expected, gradient, worker, peer)
 
-        if not all(map(is_close, (weights[index] for weights in after), expected)):
+        if not all(map(is_close, after[index], expected)):
             hint = (
                 "Each step is right on its own. Does the hook use anything that the other worker's step puts out of "
                 "date, such as a global peer or a copy of the weights from before the backward pass?"
@@ -297,7 +300,7 @@ def _check_lock_free(cluster: Cluster) -> None:
 
 def _touches_replicas(cluster: Cluster, arguments: Any) -> bool:
     """Return whether an operation uses a parameter or a gradient. A lock may guard other tensors, such as a counter."""
-    parameters = [parameter for replica in cluster.replicas for parameter in replica.parameters()]
+    parameters = chain(*cluster.get_parameters())
     return bool(_get_addresses(arguments) & _get_addresses([(p, p.grad) for p in parameters]))
 
 

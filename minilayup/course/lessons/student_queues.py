@@ -22,17 +22,18 @@ MAX_IN_FLIGHT = 4
 BETA = 3.0  # Backward time over forward time. The backward threads are the bottleneck, so an unbounded queue grows.
 
 
-class StudentPDASGD(PDASGD):
-    """A PD-ASGD variant whose forward thread and two backward threads run a student's functions."""
+def _create_method(answer: Callable[[Run], Any]) -> PDASGD:
+    """Return a PD-ASGD variant whose forward thread and two backward threads run a student's functions."""
 
-    answer: Callable[[Run], Any]
+    class StudentPDASGD(PDASGD):
+        def programs(self, run: Run) -> list[Program]:
+            bodies = answer(run)
+            if not has_length(bodies, 2) or not all(map(callable, bodies)):
+                raise Problem(f"a function that returns {bodies!r}", "Return the two functions: forward, backward.")
+            forward, backward = bodies
+            return [Program(0, forward, "forward"), Program(1, backward, "backward"), Program(2, backward, "backward")]
 
-    def programs(self, run: Run) -> list[Program]:
-        bodies = self.answer(run)
-        if not has_length(bodies, 2) or not all(map(callable, bodies)):
-            raise Problem(f"a function that returns {bodies!r}", "Return the two functions: forward, backward.")
-        forward, backward = bodies
-        return [Program(0, forward, "forward"), Program(1, backward, "backward"), Program(2, backward, "backward")]
+    return StudentPDASGD(forward=1, backward=2)
 
 
 def _diagnose_error(error: BaseException | None) -> None:
@@ -63,11 +64,10 @@ def check_queues(answer: Any) -> str:
     """
     require_function(answer)
 
-    method = type("StudentPDASGD", (StudentPDASGD,), {"answer": staticmethod(answer)})(forward=1, backward=2)
     try:
         result = simulate(
             small_task(),
-            method,
+            _create_method(answer),
             lr=0.05,
             samples=BATCHES * BATCH_SIZE,
             batch_size=BATCH_SIZE,
