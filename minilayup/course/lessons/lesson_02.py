@@ -15,12 +15,12 @@ from ... import tasks
 from ...host.process_state import seeded
 from ...methods import Hogwild, Method, SyncSGD
 from ...runtime.scheduling.clocks import VirtualClock
-from ...runtime.scheduling.threads import Deadlock, Program, ProgramError
+from ...runtime.scheduling.threads import ProgramError
 from ...trainer.engines.in_process import Virtual
 from ...trainer.results.result import Result
 from ..exercise import Asked, Exercise, Mistake, are_counts, explain_error, has_length, has_same_weights, is_number
-from .checking import Problem, expects, in_case, is_within, require_function, require_keys, simulate
-from .student_all_reduce import check_training_loop
+from .checking import Problem, expects, in_case, is_within, require_function, require_keys, run_threads, simulate
+from .student_all_reduce import check_training_loop, create_model
 
 Batch = tuple[Tensor, Tensor]
 
@@ -157,8 +157,7 @@ Worker = Callable[[int, nn.Module, list[Batch], list[Any], Callable[[], None], f
 
 def _initial_model() -> nn.Module:
     """Return the small float64 model that every worker starts from."""
-    with seeded(2):
-        return nn.Sequential(nn.Linear(5, 6), nn.Tanh(), nn.Linear(6, 4)).double()
+    return create_model(seed=2).double()
 
 
 def _make_batches(sizes: Sizes, dtype: torch.dtype = torch.float64) -> list[list[Batch]]:
@@ -179,7 +178,7 @@ def _train(worker: Worker, case: _Case, dtype: torch.dtype) -> tuple[list[nn.Mod
         The replicas in float64, and the number of barrier calls of each worker.
 
     Raises:
-        ProgramError: If a worker raises an exception or the workers deadlock.
+        Problem: If a worker raises an exception or the workers deadlock.
     """
     clock = VirtualClock()
     count = len(case.delays)
@@ -202,7 +201,14 @@ def _train(worker: Worker, case: _Case, dtype: torch.dtype) -> tuple[list[nn.Mod
         replica.register_forward_hook(on_forward)
 
     bodies = [partial(worker, i, replicas[i], batches[i], board, partial(meet, i), LR) for i in range(count)]
-    clock.run([Program(i, body, index=i) for i, body in enumerate(bodies)])
+    try:
+        has_finished = run_threads(clock, bodies)
+    except ProgramError as error:
+        verdict = explain_error(error)
+        raise Problem(verdict.yours, verdict.hint) from None
+    if not has_finished:
+        hint = "Every worker must call meet() equally often, on every path through the loop."
+        raise Problem("deadlock: some workers wait at a barrier that the others never reach", hint)
     return [replica.double() for replica in replicas], barrier_calls
 
 
@@ -314,7 +320,7 @@ def _check_worker(answer: Any) -> str:
     dtype = torch.float64
     try:
         _train(answer, CASES[1], dtype)
-    except ProgramError:
+    except Problem:
         dtype = torch.float32
 
     for case in CASES:
@@ -325,15 +331,7 @@ def _check_worker(answer: Any) -> str:
 
 def _diagnose_worker(worker: Worker, case: _Case, dtype: torch.dtype) -> None:
     """Raise `Problem` if a student's worker function fails a test case in the given precision."""
-    try:
-        replicas, barrier_calls = _train(worker, case, dtype)
-    except ProgramError as error:
-        if isinstance(error.__cause__, Deadlock):
-            hint = "Every worker must call meet() equally often, on every path through the loop."
-            raise Problem("deadlock: some workers wait at a barrier that the others never reach", hint) from None
-        verdict = explain_error(error)
-        raise Problem(verdict.yours, verdict.hint) from None
-
+    replicas, barrier_calls = _train(worker, case, dtype)
     if len(set(barrier_calls)) > 1:
         hint = "A worker that skips the barrier may read gradients that are missing or out of date."
         raise Problem(f"the workers call meet() unequally often: {barrier_calls}", hint)

@@ -42,17 +42,10 @@ FAILED = "has failed"
 
 
 class Violation(BaseException):
-    """A misuse of ``torch.distributed``. It is not an `Exception`, so that the student's code does not catch it.
+    """A misuse of ``torch.distributed``. Its arguments are a description and a hint.
 
-    Attributes:
-        description: What the student's code did.
-        hint: Advice for the next attempt.
+    It is not an `Exception`, so that the student's code does not catch it.
     """
-
-    def __init__(self, description: str, hint: str) -> None:
-        super().__init__(description)
-        self.description = description
-        self.hint = hint
 
 
 class PeerFailed(BaseException):
@@ -174,20 +167,18 @@ class Lockstep:
     def _compare(self, action: str, location: str) -> None:
         self._publish(action, location)
         self.is_waiting = True
-        peer_action, peer_location = json.loads(self._store.get(f"lockstep/{self._count}/{1 - self._rank}"))
+        calls = [json.loads(self._store.get(f"lockstep/{self._count}/{rank}")) for rank in range(2)]
         self.is_waiting = False
-        if peer_action == FAILED:
-            raise PeerFailed
-        if peer_action == action:
-            return
 
-        calls = {self._rank: (action, location), 1 - self._rank: (peer_action, peer_location)}
-        first, second = (f"rank {rank} {what}" for rank, (what, _) in sorted(calls.items()))
-        places = "".join(f" Rank {rank} is in {where}." for rank, (_, where) in sorted(calls.items()) if where)
-        raise Violation(
-            f"mismatched collectives, which would hang or corrupt a real job: {first}, but {second}",
-            f"Every rank must call the same collectives, in the same order and with matching arguments.{places}",
-        )
+        (first, _), (second, _) = calls
+        if FAILED in (first, second):
+            raise PeerFailed
+        if first != second:
+            places = "".join(f" Rank {rank} is in {where}." for rank, (_, where) in enumerate(calls) if where)
+            raise Violation(
+                f"mismatched collectives, which would hang or corrupt a real job: rank 0 {first}, but rank 1 {second}",
+                f"Every rank must call the same collectives, in the same order and with matching arguments.{places}",
+            )
 
 
 def locate_caller() -> str:

@@ -51,11 +51,10 @@ def run_ranks(function: Callable[[], object], world_size: int = 2) -> Any:
     """
     with make_temporary_folder() as folder:
         try:
-            result, _ = call_in_ranks(_call, world_size, serialize(function), folder)[0]
+            return call_in_ranks(_call, world_size, serialize(function), folder)[0]
         finally:
             for rank in sorted(os.listdir(folder), key=int):
                 sys.stdout.write(Path(folder, rank).read_text("utf-8", errors="replace"))
-    return result
 
 
 def serialize(function: Callable[..., object]) -> bytes:
@@ -74,8 +73,8 @@ def serialize(function: Callable[..., object]) -> bytes:
     return file.getvalue()
 
 
-def call_in_ranks(function: Callable[..., Any], world_size: int, *arguments: Any) -> list[tuple[Any, str]]:
-    """Call an importable function with `minilayup.launch`, and return each rank's result and printed output.
+def call_in_ranks(function: Callable[..., Any], world_size: int, *arguments: Any) -> list[Any]:
+    """Call an importable function with `minilayup.launch`, and return each rank's result.
 
     Tracebacks in the ranks quote the lines of notebook cells.
     """
@@ -84,12 +83,10 @@ def call_in_ranks(function: Callable[..., Any], world_size: int, *arguments: Any
     return launch(_run_rank, world_size, function, arguments, cells)
 
 
-def _run_rank(function: Callable[..., Any], arguments: tuple[Any, ...], cells: dict[str, Any]) -> tuple[Any, str]:
+def _run_rank(function: Callable[..., Any], arguments: tuple[Any, ...], cells: dict[str, Any]) -> Any:
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # Python's handler cannot run while a collective blocks.
     linecache.cache.update(cells)
-    with redirect_stdout(io.StringIO()) as output:
-        result = function(*arguments)
-    return result, output.getvalue()
+    return function(*arguments)
 
 
 def _call(payload: bytes, folder: str) -> Any:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import io
 import os
 import pickle
 import signal
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Sequence
 from datetime import timedelta
-from functools import cache
 from typing import Any, NamedTuple
 
 import torch
@@ -16,7 +17,6 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
-from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 from ...errors import ArgumentError, WorkerLost
@@ -32,7 +32,6 @@ TIME_LIMIT = 60  # Seconds. It only ends infinite loops: a correct answer comput
 EXPECTED = "on both ranks, the weights that DistributedDataParallel computes from the same models and batches"
 
 Batch = tuple[Tensor, Tensor]
-Train = Callable[[nn.Module, list[Batch], float], object]
 
 
 class _Case(NamedTuple):
@@ -151,19 +150,18 @@ def check_training_loop(answer: Any) -> str:
         raise Problem("a function that uses an unpicklable global variable", str(error)) from None
 
     try:
-        reports = [report for report, _ in call_in_ranks(_run_answer, WORLD_SIZE, payload)]
+        reports = call_in_ranks(_run_answer, WORLD_SIZE, payload)
     except WorkerLost:
         hint = f"Let your function return normally, without ending its process. {TIMEOUT_HINT}"
         raise Problem("a rank's process ended before your function returned", hint) from None
 
-    if problems := [report["problem"] for report in reports if report["problem"]]:
+    if problems := [problem for _, problem in reports if problem]:
         # If one rank fails inside a collective, Gloo reports "Connection closed by peer" on the other.
         raise Problem(*min(problems, key=lambda problem: "by peer" in problem[0]))
 
-    for index, case in enumerate(CASES):
-        replicas = [report["weights"][index] for report in reports]
-        with in_case(case.name):
-            _diagnose(case, replicas, _get_ddp_weights()[index])
+    for case, *replicas in zip(CASES, *(weights for weights, _ in reports)):
+        with in_case(case.name), torch.device("cpu"):  # The notebook may have another default device.
+            _diagnose(case, replicas)
     return f"both ranks match DistributedDataParallel in all {len(CASES)} test cases"
 
 
@@ -178,8 +176,9 @@ def _check_function(answer: Any) -> None:
         )
 
 
-def _diagnose(case: _Case, replicas: Sequence[Tensor], reference: Tensor) -> None:
-    """Raise `Problem` if the ranks' final weights differ from the reference."""
+def _diagnose(case: _Case, replicas: Sequence[Tensor]) -> None:
+    """Raise `Problem` if the ranks' final weights differ from those of DistributedDataParallel."""
+    reference, _ = _simulate(case)
     if all(is_close(weights, reference) for weights in replicas):
         return
 
@@ -191,7 +190,7 @@ def _diagnose(case: _Case, replicas: Sequence[Tensor], reference: Tensor) -> Non
         hint = "Follow rank 1 through the function. Does it receive the same values as rank 0, and use them alike?"
         raise Problem("rank 0 is correct, but rank 1 is not", hint)
 
-    parameters = dict(_create_model(0).named_parameters())
+    parameters = dict(create_model(0).named_parameters())
     sizes = [parameter.numel() for parameter in parameters.values()]
     parts = zip(parameters, replicas[0].split(sizes), reference.split(sizes))
     wrong = [name for name, actual, correct in parts if not is_close(actual, correct)]
@@ -202,7 +201,8 @@ def _diagnose(case: _Case, replicas: Sequence[Tensor], reference: Tensor) -> Non
     raise Problem(f"the replicas {state}", case.hint)
 
 
-def _create_model(seed: int) -> nn.Module:
+def create_model(seed: int) -> nn.Module:
+    """Create the small MLP of exercises 02.2 and 02.4, which maps 5 features to 4 logits."""
     with seeded(seed):
         return nn.Sequential(nn.Linear(5, 6), nn.Tanh(), nn.Linear(6, 4))
 
@@ -226,6 +226,8 @@ def _simulate(
 ) -> list[Tensor]:
     """Compute in this process the final weights of both ranks, for a training loop with a known mistake.
 
+    The defaults give the weights of DistributedDataParallel.
+
     Args:
         case: The test case.
         mixing: For each rank, the coefficients of the two local gradients in its update.
@@ -233,7 +235,7 @@ def _simulate(
         accumulates: Whether the gradients are never cleared.
         max_steps: The number of steps after which the loop stops early.
     """
-    models = [_create_model(case.seeds[source]) for source in sources]
+    models = [create_model(case.seeds[source]) for source in sources]
     shards = [_create_batches(rank, case.steps)[:max_steps] for rank in range(WORLD_SIZE)]
     for batches in zip(*shards):
         for model, (x, y) in zip(models, batches):
@@ -247,13 +249,6 @@ def _simulate(
                 copy.grad = gradients @ torch.tensor(coefficients, dtype=gradients.dtype)
                 copy.detach().sub_(copy.grad, alpha=LR)
     return [_flatten_weights(model) for model in models]
-
-
-@cache
-def _get_ddp_weights() -> list[Tensor]:
-    """Return the final weights of DistributedDataParallel in each test case."""
-    weights: list[Tensor] = call_in_ranks(_run_ddp, WORLD_SIZE)[0][0]
-    return weights
 
 
 # -- Code that runs in the ranks ---------------------------------------------------------------------------------------
@@ -273,33 +268,11 @@ def _join_group() -> tuple[Any, int]:
     return store, rank
 
 
-def _run_case(train: Train, case: _Case, rank: int) -> Tensor:
-    model = _create_model(case.seeds[rank])
-    train(model, _create_batches(rank, case.steps), LR)
-    return _flatten_weights(model)
-
-
-def _run_ddp() -> list[Tensor]:
-    def train(model: nn.Module, batches: list[Batch], lr: float) -> None:
-        wrapped = DistributedDataParallel(model)
-        optimizer = torch.optim.SGD(wrapped.parameters(), lr=lr)
-        for x, y in batches:
-            optimizer.zero_grad()
-            F.cross_entropy(wrapped(x), y).backward()
-            optimizer.step()
-
-    _, rank = _join_group()
-    weights = [_run_case(train, case, rank) for case in CASES]
-    dist.barrier()
-    dist.destroy_process_group()
-    return weights
-
-
-def _run_answer(payload: bytes) -> dict[str, Any]:
+def _run_answer(payload: bytes) -> tuple[list[Tensor], tuple[str, ...]]:
     """Run a student's pickled function on all test cases.
 
     Returns:
-        Plain values: the final "weights" of each finished case, and a "problem" as (description, hint) or None.
+        The final weights of each finished case, and the description and hint of a problem, or () if there is none.
     """
 
     def on_alarm(*_: object) -> None:
@@ -316,21 +289,25 @@ def _run_answer(payload: bytes) -> dict[str, Any]:
     signal.signal(signal.SIGALRM, on_alarm)
     signal.setitimer(signal.ITIMER_REAL, TIME_LIMIT, 1)  # Repeats every second.
 
-    report: dict[str, Any] = {"weights": [], "problem": None}
+    sys.stdout = io.StringIO()  # A check never prints.
+    weights = []
+    problem: tuple[str, ...] = ()
     try:
         train = pickle.loads(payload)
         for case in CASES:
-            report["weights"].append(_run_case(train, case, rank))
+            model = create_model(case.seeds[rank])
+            train(model, _create_batches(rank, case.steps), LR)
+            weights.append(_flatten_weights(model))
             lockstep.finish()
     except PeerFailed:
         pass
     except Violation as violation:
-        report["problem"] = (violation.description, violation.hint)
+        problem = violation.args
     except (Exception, SystemExit) as error:
         verdict = explain_error(error)
-        report["problem"] = (f"on rank {rank}, {verdict.yours}", verdict.hint)
+        problem = (f"on rank {rank}, {verdict.yours}", verdict.hint)
     signal.setitimer(signal.ITIMER_REAL, 0)
 
     lockstep.close()
     destroy_process_group()
-    return report
+    return weights, problem

@@ -9,11 +9,14 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
+import torch
 import torch.distributed as dist
+import torch.nn.functional as F
+from torch.nn.parallel import DistributedDataParallel
 
 from minilayup import course
 from minilayup.course.lessons import student_all_reduce
-from minilayup.course.lessons.ranks import call_in_ranks, run_ranks
+from minilayup.course.lessons.ranks import call_in_ranks, run_ranks, serialize
 
 pytestmark = pytest.mark.usefixtures("no_leaked_threads")
 
@@ -81,6 +84,15 @@ def test_other_correct_styles_pass(define, source):
 
 
 @pytest.mark.slow
+def test_diagnosis_ignores_the_default_device(define, monkeypatch):
+    answer = define(OVERLAPPED)
+    reports = call_in_ranks(student_all_reduce._run_answer, 2, serialize(answer))
+    monkeypatch.setattr(student_all_reduce, "call_in_ranks", lambda *args: reports)
+    with torch.device("meta"):
+        assert student_all_reduce.check_training_loop(answer).passed
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line, phrase",
     [
@@ -121,7 +133,30 @@ def join_with_a_slow_peer():
 
 @pytest.mark.slow
 def test_answer_starts_only_after_both_ranks_have_connected():
-    assert [is_connected for is_connected, _ in call_in_ranks(join_with_a_slow_peer, 2)] == [True, True]
+    assert call_in_ranks(join_with_a_slow_peer, 2) == [True, True]
+
+
+def train_with_ddp():
+    """Return this rank's final weights in each test case."""
+    _, rank = student_all_reduce._join_group()
+    weights = []
+    for case in student_all_reduce.CASES:
+        model = DistributedDataParallel(student_all_reduce.create_model(case.seeds[rank]))
+        optimizer = torch.optim.SGD(model.parameters(), lr=student_all_reduce.LR)
+        for x, y in student_all_reduce._create_batches(rank, case.steps):
+            optimizer.zero_grad()
+            F.cross_entropy(model(x), y).backward()
+            optimizer.step()
+        weights.append(student_all_reduce._flatten_weights(model))
+    dist.barrier()
+    dist.destroy_process_group()
+    return weights
+
+
+@pytest.mark.slow
+def test_reference_is_distributed_data_parallel():
+    for case, *replicas in zip(student_all_reduce.CASES, *call_in_ranks(train_with_ddp, 2), strict=True):
+        torch.testing.assert_close(student_all_reduce._simulate(case), replicas, rtol=0, atol=2e-7)
 
 
 def test_unusable_answers_start_no_process(monkeypatch):
