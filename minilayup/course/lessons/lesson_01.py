@@ -8,12 +8,9 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.optim.sgd import sgd  # The SGD class would import the compiler, which takes seconds.
 
-from ... import models, tasks
-from ...experiments.footprint import live_activations
 from ..exercise import Asked, Exercise, Mistake, are_counts, is_number
-from .checking import Problem, expects, flatten, format_near, is_close, is_within, require_function
+from .checking import Problem, expects, flatten, format_near, in_case, is_close, is_within, project, require_function
 
 # -- 01.1: Peak activation memory --------------------------------------------------------------------------------------
 
@@ -27,28 +24,23 @@ MEMORY_PARAMETERS = {
 }
 
 
-def _batch(size: int) -> tuple[Tensor, Tensor]:
-    generator = torch.Generator().manual_seed(0)
-    return torch.rand(size, INPUTS, generator=generator), torch.randint(CLASSES, (size,), generator=generator)
-
-
-def _mlp_task(width: int, hidden: int) -> tasks.Task:
-    return tasks.Task(lambda: models.mlp(width, hidden), _batch(64), _batch(64), tasks.classification_loss)
+def _count_activation_bytes(width: float, hidden: int, batch: float) -> float:
+    """Return the peak that `live_activations` measures for an MLP: the ReLU outputs, and what the loss saves."""
+    return FLOAT_BYTES * (batch * (hidden * width + CLASSES) + 1)
 
 
 @expects("the activation memory in bytes at the start of the backward pass, within 1%")
 def _check_peak_memory(answer: Any, width: float, batch: float) -> str:
     """Check exercise 01.1, in which the student predicts the peak activation memory of an MLP.
 
-    The answer is a number of bytes. It passes within 1% of the peak measured for two hidden layers of ``width`` units
+    The answer is a number of bytes. It passes within 1% of the peak for two hidden layers of ``width`` units
     at batch size ``batch``.
     """
     if not is_number(answer) or not answer >= 0 or math.isinf(answer):
         raise Problem(f"{answer!r}, which is not a number of bytes", "Enter one number, such as 12_000.")
 
-    task = _mlp_task(int(width), 2)
-    correct = live_activations(task, task.model(), _batch(int(batch))).peak
-    weights = FLOAT_BYTES * sum(p.numel() for p in task.model().parameters())
+    correct = _count_activation_bytes(width, 2, batch)
+    weights = FLOAT_BYTES * ((INPUTS + 1) * width + (width + 1) * (width + CLASSES))
     relus = batch * FLOAT_BYTES * 2 * width
     loss = batch * FLOAT_BYTES * CLASSES
     images = batch * FLOAT_BYTES * INPUTS
@@ -92,6 +84,7 @@ def _check_peak_memory(answer: Any, width: float, batch: float) -> str:
 
 Train = Callable[..., Any]
 LR = 0.13  # An unusual value exposes an answer that ignores its lr argument.
+COEFFICIENTS = torch.linspace(0.5, 0.1, 7)  # Of the quadratic loss.
 
 
 def _create_model() -> nn.Module:
@@ -102,7 +95,7 @@ def _create_model() -> nn.Module:
 
 def _compute_loss(model: nn.Module, batch: Tensor) -> Tensor:
     """Return a quadratic loss centered on the batch, so that each batch gives another gradient direction."""
-    return (torch.linspace(0.5, 0.1, 7) * (flatten(model.parameters()) - batch) ** 2).sum()
+    return (COEFFICIENTS * (flatten(model.parameters()) - batch) ** 2).sum()
 
 
 def _batches(steps: int) -> list[Tensor]:
@@ -121,58 +114,40 @@ def _trajectory(train: Train, case: _Case) -> list[Tensor]:
     return [flatten(model.parameters()).detach() for model in models]
 
 
-def _reference_sgd(
-    keep_gradients: bool = False,
-    delayed: bool = False,
-    decoupled_decay: bool = False,
+def _simulate(
+    steps: int,
+    momentum: float,
+    weight_decay: float,
+    lr: float = LR,
+    dampening: float = 0.0,
     nesterov: bool = False,
-    **overrides: Callable[[dict[str, Any]], float],
-) -> Train:
-    """Return a training loop that uses PyTorch's SGD, optionally with a known mistake.
+    decoupled_decay: float = 0.0,
+    accumulates: bool = False,
+    is_delayed: bool = False,
+) -> list[Tensor]:
+    """Return the trajectory of `torch.optim.SGD`, whose arguments this shares, or that of a known mistake.
 
     Args:
-        keep_gradients: Never zero the gradients.
-        delayed: Apply each update one step late.
-        decoupled_decay: Apply weight decay directly to the weights, bypassing the momentum buffer.
-        nesterov: Use Nesterov momentum.
-        overrides: Functions that compute a wrong value for the named hyperparameter from the correct settings.
+        decoupled_decay: Weight decay that is applied directly to the weights, bypassing the velocity.
+        accumulates: Whether the gradients are never cleared.
+        is_delayed: Whether each update is applied one step late.
     """
-
-    def train(model: nn.Module, loss: Any, batches: Any, lr: float, momentum: float, weight_decay: float) -> None:
-        settings: dict[str, Any] = {
-            "lr": lr,
-            "momentum": momentum,
-            "weight_decay": 0 if decoupled_decay else weight_decay,
-            "dampening": 0.0,
-        }
-        settings |= {name: override(settings) for name, override in overrides.items()}
-        weights: list[Tensor] = list(model.parameters())
-        velocities: list[Tensor | None] = [torch.zeros_like(p) for p in weights]
-        pending_steps = [torch.zeros_like(p) for p in weights]
-
-        for batch in batches:
-            if not keep_gradients:
-                model.zero_grad()
-            loss(model, batch).backward()
-
-            before = [p.detach().clone() for p in weights]
-            with torch.no_grad():
-                if decoupled_decay:
-                    for p in weights:
-                        p.mul_(1 - lr * weight_decay)
-                grads = [p.grad for p in weights if p.grad is not None]
-                sgd(weights, grads, velocities, foreach=False, maximize=False, nesterov=nesterov, **settings)
-                if delayed:
-                    for k, p in enumerate(weights):
-                        step = p - before[k]
-                        p.copy_(before[k] + pending_steps[k])
-                        pending_steps[k] = step
-
-    return train
+    theta = flatten(_create_model().parameters()).detach()
+    gradient = velocity = torch.zeros_like(theta)
+    trajectory = [theta]
+    for batch in _batches(steps):
+        gradient = 2 * COEFFICIENTS * (theta - batch) + (gradient if accumulates else 0)
+        g = gradient + weight_decay * theta
+        previous = velocity
+        velocity = momentum * velocity + (1 - dampening) * g
+        update = g + momentum * velocity if nesterov else velocity
+        theta = (1 - lr * decoupled_decay) * theta - lr * (previous if is_delayed else update)
+        trajectory.append(theta)
+    return trajectory
 
 
 class _Case(NamedTuple):
-    """A test case of exercise 01.2: SGD settings and the mistakes that they expose."""
+    """A test case of exercise 01.2: SGD settings, and the mistakes that they expose as arguments of `_simulate`."""
 
     name: str
     steps: int
@@ -189,17 +164,17 @@ CASES = [
         weight_decay=0.0,
         mistakes=[
             Mistake(
-                _reference_sgd(keep_gradients=True),
+                {"accumulates": True},
                 "the gradients of earlier steps accumulate in .grad",
                 "backward() adds to .grad instead of overwriting it. Where should it be cleared?",
             ),
             Mistake(
-                _reference_sgd(delayed=True),
+                {"is_delayed": True},
                 "each update is applied one step late",
                 "Should the weights be updated before or after the new gradient is added to the velocity?",
             ),
             Mistake(
-                _reference_sgd(lr=lambda settings: -settings["lr"]),
+                {"lr": -LR},
                 "the update goes uphill",
                 "Follow the sign from the gradient to the update, which must point against the gradient.",
             ),
@@ -212,12 +187,12 @@ CASES = [
         weight_decay=0.5,
         mistakes=[
             Mistake(
-                _reference_sgd(weight_decay=lambda settings: -settings["weight_decay"]),
+                {"weight_decay": -0.5},
                 "weight decay pushes the weights away from zero",
                 "Weight decay adds the penalty λθ²/2 to the loss. What does that add to the gradient?",
             ),
             Mistake(
-                _reference_sgd(weight_decay=lambda settings: 0.0),
+                {"weight_decay": 0.0},
                 "no weight decay is applied",
                 "Follow the weight_decay argument through g and the velocity to the update.",
             ),
@@ -230,18 +205,18 @@ CASES = [
         weight_decay=0.0,
         mistakes=[
             Mistake(
-                _reference_sgd(momentum=lambda settings: 0.0),
+                {"momentum": 0.0},
                 "no momentum is applied",
                 "The previous velocity has no effect on the update. Follow v from one step into the next. Note that "
                 "`v = …` rebinds a name, whereas an operation in place changes the stored tensor.",
             ),
             Mistake(
-                _reference_sgd(dampening=lambda settings: settings["momentum"]),
+                {"dampening": 0.9},
                 "the new gradient is damped by a factor of 1 − momentum",
                 "Only the previous velocity is scaled. The new gradient is added with coefficient 1.",
             ),
             Mistake(
-                _reference_sgd(nesterov=True),
+                {"nesterov": True},
                 "the update uses Nesterov momentum",
                 "With standard momentum, the update is the learning rate times the velocity.",
             ),
@@ -254,7 +229,7 @@ CASES = [
         weight_decay=0.5,
         mistakes=[
             Mistake(
-                _reference_sgd(decoupled_decay=True),
+                {"weight_decay": 0.0, "decoupled_decay": 0.5},
                 "weight decay bypasses the velocity, as in AdamW",
                 "torch.optim.SGD adds weight decay to the gradient before it updates the velocity.",
             ),
@@ -273,38 +248,36 @@ def _check_sgd(answer: Any) -> str:
     require_function(answer, "Submit the function sgd, without ().")
 
     for case in CASES:
-        reference = _trajectory(_reference_sgd(), case)
-        actual = _trajectory(answer, case)
-        deviation = _first_deviation(actual, reference)
-        if deviation is None:
-            continue
-
-        step, description, hint = deviation
-        for mistake in case.mistakes:
-            if _first_deviation(actual, _trajectory(mistake.answer, case)) is None:
-                description = mistake.description
-                hint = mistake.hint
-        raise Problem(f"{case.name}, the first error is in step {step}: {description}", hint)
+        _diagnose_trajectory(_trajectory(answer, case), case)
     return "the same weights after every step"
 
 
-def _first_deviation(actual: list[Tensor], reference: list[Tensor]) -> tuple[int, str, str] | None:
-    """Return (step, description, hint) for the first step at which two weight trajectories differ, or None."""
-    for step in range(1, len(reference)):
-        if is_close(actual[step], reference[step]):
-            continue
+def _diagnose_trajectory(actual: list[Tensor], case: _Case) -> None:
+    """Raise `Problem` for the first step at which a trajectory differs from that of SGD."""
+    settings: dict[str, Any] = {"momentum": case.momentum, "weight_decay": case.weight_decay}
+    reference = _simulate(case.steps, **settings)
+    matches = list(map(is_close, actual, reference))
+    if all(matches):
+        return
+
+    step = matches.index(False)
+    with in_case(f"{case.name}, the first error is in step {step}"):
+        for mistake in case.mistakes:
+            if all(map(is_close, actual, _simulate(case.steps, **settings | mistake.answer))):
+                raise Problem(mistake.description, mistake.hint)
+
         update = actual[step] - actual[step - 1]
-        correct_update = reference[step] - reference[step - 1]
         if not update.any():
-            hint = (
+            raise Problem(
+                "the weights do not change",
                 "Either this step is zero, for example because the velocity is still zero when it is applied, or it "
-                "does not reach the parameter. `p = …` rebinds a name instead of changing the tensor in place."
+                "does not reach the parameter. `p = …` rebinds a name instead of changing the tensor in place.",
             )
-            return step, "the weights do not change", hint
-        ratio = float(update @ correct_update / (correct_update @ correct_update))
-        description = f"along the correct direction, the update is {format_near(ratio, 1, 2)} times the correct one"
-        return step, description, "Work through one step on paper: gradient, weight decay, velocity, update."
-    return None
+        ratio = project(update, reference[step] - reference[step - 1])
+        raise Problem(
+            f"along the correct direction, the update is {format_near(ratio, 1, 2)} times the correct one",
+            "Work through one step on paper: gradient, weight decay, velocity, update.",
+        )
 
 
 # -- 01.3: The ratio of backward to forward FLOPs ----------------------------------------------------------------------
@@ -329,7 +302,7 @@ def _check_mlp_design(answer: Any) -> str:
     # These equal the results of count_flops and live_activations, which take too long for thousands of layers.
     width, hidden = answer
     beta = 2 - INPUTS / (INPUTS + (hidden - 1) * width + CLASSES)
-    peak = FLOAT_BYTES * (64 * (hidden * width + CLASSES) + 1)
+    peak = _count_activation_bytes(width, hidden, batch=64)
     yours = f"a FLOP ratio of {format_near(beta, MIN_BETA, 3)} and {peak:,} bytes of activations"
     if peak > MAX_BYTES:
         hint = "The activations need too much memory. They grow with width × hidden, and the weights do not count."

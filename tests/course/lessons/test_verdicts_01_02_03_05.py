@@ -96,6 +96,18 @@ def test_final_weight_may_be_rounded():
     assert exercise.grade({"a": 1, "b": 0, "c": 1, "d": 2, "e": 0.075}).passed
 
 
+@pytest.mark.parametrize("width, size", [(100, 128), (80, 32), (3, 2)])
+def test_memory_check_agrees_with_measurements(width, size):
+    batch = torch.rand(size, 784), torch.randint(10, (size,))
+    task = tasks.Task(lambda: models.mlp(width, 2), batch, batch, tasks.classification_loss)
+    peak = live_activations(task, task.model(), batch).peak
+    weights = sum(parameter.nbytes for parameter in task.model().parameters())
+
+    exercise = course.open("01").exercises["01.1"].with_numbers({"width": width, "batch": size})
+    assert [exercise.grade(factor * peak).passed for factor in (0.9899, 0.9901, 1.0099, 1.0101)] == [0, 1, 1, 0]
+    assert "only the weights" in exercise.grade(weights).yours
+
+
 @pytest.mark.parametrize("width, hidden", [(256, 19), (7, 1), (33, 4)])
 def test_design_check_agrees_with_measurements(width, hidden):
     batch = torch.rand(64, 784), torch.randint(10, (64,))
