@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import groupby, pairwise
+from operator import attrgetter
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -13,7 +14,6 @@ from matplotlib.patches import Patch
 from ..display.plotting import COLORS, draw_spans
 from ..errors import ArgumentError
 from ..runtime.gpu.simulated import is_simulated
-from ..runtime.scheduling.trace import Event, Trace
 from ..trainer.results.result import Result
 from .chart import Chart, open_canvas
 from .measurements import Measurement
@@ -40,25 +40,14 @@ class Span(NamedTuple):
     end: float
 
 
-def merge_events(trace: Trace, kinds: Mapping[str, str]) -> Iterator[Event]:
-    """Join the per-layer events of each pass into one, and yield them thread by thread in order.
-
-    Args:
-        trace: A run's trace.
-        kinds: The kind of pass that each kind of event belongs to. Other events are left out.
-    """
-    events = [event for event in trace.events() if event.kind in kinds]
-    events.sort(key=lambda event: event.program)
-    for (_, kind, _), group in groupby(events, lambda event: (event.program, kinds[event.kind], event.batch)):
-        layers = list(group)
-        yield layers[0]._replace(kind=kind, end=max(event.end for event in layers))
-
-
 def extract_spans(result: Result) -> list[list[Span]]:
-    """Return each thread's passes and straggler delays in order."""
+    """Return each thread's passes and straggler delays in order. The per-layer events of a pass form one span."""
+    events = [event for event in result.trace.events() if event.kind in STYLES]
+    events.sort(key=attrgetter("program"))
     lanes: list[list[Span]] = [[] for _ in range(result.threads)]
-    for event in merge_events(result.trace, {kind: kind for kind in STYLES}):
-        lanes[event.program].append(Span(event.kind, event.start, event.end))
+    for (program, kind, _), group in groupby(events, attrgetter("program", "kind", "batch")):
+        layers = list(group)
+        lanes[program].append(Span(kind, layers[0].start, max(event.end for event in layers)))
     return lanes
 
 

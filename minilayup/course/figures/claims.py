@@ -103,11 +103,8 @@ class Card:
         """
         return verdict(self.ratios, self.claim.times)
 
-    def __str__(self) -> str:
-        return f"{self.claim}.\n{describe_verdict(self.ratios, self.claim.times)}"
-
     def __repr__(self) -> str:
-        return str(self)
+        return f"{self.claim}.\n{describe_verdict(self.ratios, self.claim.times)}"
 
     def chart(self) -> Chart:
         """Return a chart of each seed's speedup, their confidence interval and the claimed speedup."""

@@ -1,10 +1,6 @@
-"""Accessible Jupyter widgets that the figures share: a status line, a button that trains, and their layout."""
+"""The script and the styles that make the widgets of a `TrainingLab` accessible."""
 
 from __future__ import annotations
-
-import html
-from collections.abc import Callable
-from typing import Any
 
 from .browser import to_function_body
 
@@ -57,32 +53,3 @@ NARROW_STYLE = """<style>
 .minilayup-figure .widget-html-content { overflow-wrap: anywhere; }
 .minilayup-figure img { max-width: 100%; }
 </style>"""
-
-
-def create_run_button(description: str, run: Callable[[], str]) -> tuple[Any, Any, Callable[[Any], None]]:
-    """Create a button that calls ``run``, and a status that shows its returned text, its error or an interrupt.
-
-    Returns:
-        The button, the status and the button's callback.
-    """
-    import ipywidgets as w
-
-    button = w.Button(description=description, button_style="primary", layout={"width": "auto"})
-    button.add_class("minilayup-run")
-    status = w.HTML()
-    status.add_class("minilayup-words")
-
-    def on_click(_: Any) -> None:
-        button.disabled = True
-        status.value = "Training…"
-        text = f"Interrupted. Press “{description}” to start a new run."
-        try:
-            text = run()
-        except Exception as error:  # Jupyter would show a callback's exception only in its log console.
-            text = f"The run failed. {type(error).__name__}: {error}"
-        finally:
-            status.value = html.escape(text)
-            button.disabled = False
-
-    button.on_click(on_click)
-    return button, status, on_click

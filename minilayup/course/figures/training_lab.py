@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -100,12 +101,25 @@ class TrainingLab:
     def _ipython_display_(self) -> None:
         import ipywidgets as w
 
-        def run_and_save() -> str:
-            description = self.run()
-            saved.update(take_snapshot(self._canvas, description))
-            return description
+        def on_click(_: object) -> None:
+            button.disabled = True
+            status.value = "Training…"
+            text = "Interrupted. Press “Train” to start a new run."
+            try:
+                description = self.run()
+                saved.update(take_snapshot(self._canvas, description))
+                text = description
+            except Exception as error:  # Jupyter would show a callback's exception only in its log console.
+                text = f"The run failed. {type(error).__name__}: {error}"
+            finally:
+                status.value = html.escape(text)
+                button.disabled = False
 
-        button, status, on_click = jupyter.create_run_button("Train", run_and_save)
+        button = w.Button(description="Train", button_style="primary", layout={"width": "auto"})
+        button.add_class("minilayup-run")
+        button.on_click(on_click)
+        status = w.HTML()
+        status.add_class("minilayup-words")
         for control in self.controls.values():
             control.style.description_width = "9.5em"
             control.add_class("minilayup-slider")
