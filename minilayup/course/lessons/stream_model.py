@@ -44,17 +44,15 @@ class Progress(NamedTuple):
         ms: The time at which they have all completed.
     """
 
-    counts: dict[int, int]
+    counts: Counter[int]
     ms: float
 
     def join(self, other: Progress) -> Progress:
         """Return the earliest point that follows both."""
-        streams = self.counts.keys() | other.counts.keys()
-        counts = {stream: max(self.counts.get(stream, 0), other.counts.get(stream, 0)) for stream in streams}
-        return Progress(counts, max(self.ms, other.ms))
+        return Progress(self.counts | other.counts, max(self.ms, other.ms))  # The union keeps the larger counts.
 
 
-START = Progress({}, 0.0)
+START = Progress(Counter(), 0.0)
 
 
 class Operation(NamedTuple):
@@ -72,7 +70,7 @@ class Operation(NamedTuple):
 
     def precedes(self, point: Progress) -> bool:
         """Return whether the operation is guaranteed to have completed at ``point``."""
-        return point.counts.get(self.stream, 0) >= self.done.counts[self.stream]
+        return self.done.counts <= point.counts
 
     def __str__(self) -> str:
         return f"{self.name} on {f'side stream {self.stream}' if self.stream else 'the default stream'}"
@@ -137,15 +135,34 @@ class _ModelTensor(Tensor):
         self.memory.block.recorded.add(_get_index(stream))
 
 
-class Stream:
+class _Marker:
+    """A stream or an event. Both mark a point in the GPU's work, for which the host can wait."""
+
+    def __init__(self, model: StreamModel) -> None:
+        self.progress = START
+        self._model = model
+        self._queries: Counter[int] = Counter()  # By the number of operations that had been launched.
+
+    def synchronize(self) -> None:
+        self._model.block_host(self.progress, "wait", f"{type(self).__name__}.synchronize() blocks the host")
+
+    def query(self) -> bool:
+        """Return whether the host knows that the work has completed. Asking repeatedly without a launch is a wait."""
+        launches = len(self._model.operations)
+        self._queries[launches] += 1
+        if self._queries[launches] > MAX_QUERIES:
+            self._model.block_host(self.progress, "wait", f"polling with {type(self).__name__}.query() blocks the host")
+        return self.progress.counts <= self._model.host.counts
+
+
+class Stream(_Marker):
     """The model's ``torch.cuda.Stream``."""
 
     device = DEVICE
 
     def __init__(self, model: StreamModel) -> None:
+        super().__init__(model)
         self.index = len(model.streams)
-        self.progress = START
-        self._model = model
         self._previous: list[Stream] = []
         model.streams.append(self)
 
@@ -171,35 +188,19 @@ class Stream:
         _get_index(stream)
         self.wait_event(stream.record_event())
 
-    def synchronize(self) -> None:
-        self._model.block_host(self.progress, "wait", "Stream.synchronize() blocks the host")
 
-    def query(self) -> bool:
-        return self._model.query(self, self.progress)
-
-
-class Event:
+class Event(_Marker):
     """The model's ``torch.cuda.Event``. As in CUDA, waiting for an event that was never recorded has no effect."""
 
-    def __init__(self, model: StreamModel) -> None:
-        self._model = model
-        self._progress = START
-
     def record(self, stream: Stream | None = None) -> None:
-        self._progress = self._model.resolve(stream).progress.join(self._model.host)
+        self.progress = self._model.resolve(stream).progress.join(self._model.host)
 
     def wait(self, stream: Stream | None = None) -> None:
         stream = self._model.resolve(stream)
-        stream.progress = stream.progress.join(self._progress)
-
-    def synchronize(self) -> None:
-        self._model.block_host(self._progress, "wait", "Event.synchronize() blocks the host")
-
-    def query(self) -> bool:
-        return self._model.query(self, self._progress)
+        stream.progress = stream.progress.join(self.progress)
 
     def elapsed_time(self, end_event: Event) -> float:
-        return end_event._progress.ms - self._progress.ms
+        return end_event.progress.ms - self.progress.ms
 
 
 class StreamModel(TorchFunctionMode):
@@ -230,7 +231,6 @@ class StreamModel(TorchFunctionMode):
         self.pool: list[Stream] = []
         self._current = Stream(self)
         self._bytes = 0
-        self._queries: Counter[tuple[object, int]] = Counter()
         self._calls = 0
         self._copies_end_ms = 0.0
         self._freed_uses: dict[int, list[Operation]] = {}  # By the stream that may reuse the memory.
@@ -322,7 +322,7 @@ class StreamModel(TorchFunctionMode):
         if is_copy:
             end = max(end, self._copies_end_ms + ms)
             self._copies_end_ms = end
-        stream.progress = Progress(ready.counts | {stream.index: ready.counts.get(stream.index, 0) + 1}, end)
+        stream.progress = Progress(ready.counts + Counter([stream.index]), end)
         operation = Operation(name, stream.index, stream.progress)
         self.operations.append(operation)
         if has_workspace:
@@ -350,14 +350,6 @@ class StreamModel(TorchFunctionMode):
         self._count_call()
         self.host = self.host.join(until)
         self.problems.append(Problem(kind, description, locate_line()))
-
-    def query(self, owner: Stream | Event, progress: Progress) -> bool:
-        """Return whether the host knows that work has completed. Asking repeatedly without a launch is a wait."""
-        key = (owner, len(self.operations))
-        self._queries[key] += 1
-        if self._queries[key] > MAX_QUERIES:
-            self.block_host(progress, "wait", f"polling with {type(owner).__name__}.query() blocks the host")
-        return self.host.join(progress) == self.host
 
     def _count_call(self) -> None:
         self._calls += 1

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from ..chart import Chart, open_canvas
-from . import stream_model
 from .checking import Problem, expects, in_case, require_function
 from .stream_model import COPY_MS, DEVICE, Operation, StreamModel, get_values
 
@@ -45,6 +44,21 @@ BLOCKING_HINTS = {
     "value": "The host has to wait for the GPU to obtain a value. Leave the batch on the GPU without reading it.",
     "copy": "By default, a copy returns only when it has finished. Pass non_blocking=True.",
     "pageable": "The batches are pinned, but a tensor that you compute from one on the host is not. Copy the batch.",
+}
+RACE_HINTS = {
+    "read": (
+        "Streams are unordered, and the stream that reads the batch did not wait for that batch's copy. "
+        "a.wait_stream(b) makes a wait for the work that has been launched on b so far."
+    ),
+    "write": "Before you refill a buffer, the side stream must wait for its last use. See {line}",
+    "unrecorded": (
+        "The allocator protects a batch only on the stream that allocated it and on those passed to its "
+        "record_stream. The stream that still uses this batch was not among them when the batch was freed."
+    ),
+    "reuse": (
+        "Memory from the default stream may still be in use there. Allocate the batch on the side stream, or make that "
+        "stream wait first. See {line}"
+    ),
 }
 
 Prefetch = Callable[[Any, torch.device, Iterable[Tensor]], Any]
@@ -163,32 +177,13 @@ def _check_problems(cuda: _CountingModel) -> None:
         problem = cuda.problems[0]
         if problem.kind in BLOCKING_HINTS:
             raise Problem(f"{problem.description}, in {problem.line}", BLOCKING_HINTS[problem.kind])
-        raise Problem(problem.description, _explain_race(problem))
+        raise Problem(problem.description, RACE_HINTS[problem.kind].format(line=problem.line))
     if cuda.peak_batches > MAX_BATCHES:
         raise Problem(
             f"more than {MAX_BATCHES} batches on the GPU at once",
             "A real dataset does not fit in GPU memory. The limit counts the batches that are copied ahead, and every "
             "yielded batch that a variable still refers to.",
         )
-
-
-def _explain_race(problem: stream_model.Problem) -> str:
-    if problem.kind == "read":
-        return (
-            "Streams are unordered, and the stream that reads the batch did not wait for that batch's copy. "
-            "a.wait_stream(b) makes a wait for the work that has been launched on b so far."
-        )
-    if problem.kind == "write":
-        return f"Before you refill a buffer, the side stream must wait for its last use. See {problem.line}"
-    if problem.kind == "unrecorded":
-        return (
-            "The allocator protects a batch only on the stream that allocated it and on those passed to its "
-            "record_stream. The stream that still uses this batch was not among them when the batch was freed."
-        )
-    return (
-        "Memory from the default stream may still be in use there. Allocate the batch on the side stream, or make that "
-        f"stream wait first. See {problem.line}"
-    )
 
 
 def _check_overlap(cuda: StreamModel, reads_loss: bool) -> None:
