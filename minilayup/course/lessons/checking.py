@@ -80,16 +80,27 @@ def in_case(name: str) -> Iterator[None]:
         raise Problem(f"{name}: {description}", hint) from None
 
 
+def require_form(answer: Any, has_form: bool, hint: str, kind: str = "") -> None:
+    """Raise a `Problem` that quotes an answer, unless the answer has the form that its exercise asks for.
+
+    Args:
+        answer: The student's answer.
+        has_form: Whether it has the right type, length and range.
+        hint: Advice on the form.
+        kind: What the answer should be, such as "a number of workers".
+    """
+    if not has_form:
+        raise Problem(f"{answer!r}, which is not {kind}" if kind else repr(answer), hint)
+
+
 def require_function(answer: Any, hint: str = "Submit the function itself, without ().") -> None:
     """Raise `Problem` unless an answer can be called."""
-    if not callable(answer):
-        raise Problem(f"{answer!r}, which is not a function", hint)
+    require_form(answer, callable(answer), hint, kind="a function")
 
 
 def require_number(answer: Any, hint: str) -> None:
     """Raise `Problem` unless an answer is an int or a float."""
-    if not is_number(answer):
-        raise Problem(f"{answer!r}, which is not a number", hint)
+    require_form(answer, is_number(answer), hint, kind="a number")
 
 
 def is_count(answer: Any) -> bool:
@@ -101,15 +112,13 @@ def require_keys(answer: Any, keys: Collection[str], hint: str) -> None:
     """Raise `Problem` unless an answer is a dict with exactly these keys."""
     if isinstance(answer, dict) and (missing := [repr(key) for key in keys if key not in answer]):
         raise Problem(f"no value for {', '.join(sorted(missing))} in {answer!r}", hint)
-    if not isinstance(answer, dict) or set(answer) != set(keys):
-        raise Problem(repr(answer), hint)
+    require_form(answer, isinstance(answer, dict) and set(answer) == set(keys), hint)
 
 
 def require_numbers(answer: Any, keys: Collection[str], hint: str) -> None:
     """Raise `Problem` unless an answer is a dict with exactly these keys and a number for each."""
     require_keys(answer, keys, hint)
-    if not all(map(is_number, answer.values())):
-        raise Problem(repr(answer), hint)
+    require_form(answer, all(map(is_number, answer.values())), hint)
 
 
 def accepts_arguments(answer: Any, count: int) -> bool:

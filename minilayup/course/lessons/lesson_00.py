@@ -17,7 +17,7 @@ from ...methods import Hogwild
 from ...runtime.scheduling.clocks import VirtualClock
 from ...trainer.results.result import Result
 from ..exercise import LIBRARY_PATHS, Asked, Exercise, has_length, has_same_weights, is_number
-from .checking import Problem, expects, format_near, require_function, require_number
+from .checking import Problem, expects, format_near, require_form, require_function, require_number
 
 STRAGGLER_PARAMETERS = {
     "workers": Asked("{:g} Hogwild! workers", 8, (3, 5, 6), is_integer=True),  # Not 4: the notebook shows that answer.
@@ -141,8 +141,11 @@ def _check_straggler_design(answer: Any) -> str:
     The answer is (worker count, the straggler's slowdown factor). It passes if the workers keep under 20% of their
     throughput with a barrier and over 95% without one.
     """
-    if not has_length(answer, 2) or not is_number(answer[0]) or answer[0] % 1:
-        raise Problem(f"{answer!r}", "Enter (workers, slowdown), with a whole number of workers.")
+    require_form(
+        answer,
+        has_length(answer, 2) and is_number(answer[0]) and answer[0] % 1 == 0,
+        "Enter (workers, slowdown), with a whole number of workers.",
+    )
 
     workers, factor = answer
     sync, no_sync = theory.straggler_speed(int(workers), factor)

@@ -10,7 +10,18 @@ import torch
 from torch import Tensor, nn
 
 from ..exercise import Asked, Exercise, Mistake, are_counts, is_number
-from .checking import Problem, expects, flatten, format_near, in_case, is_close, is_within, project, require_function
+from .checking import (
+    Problem,
+    expects,
+    flatten,
+    format_near,
+    in_case,
+    is_close,
+    is_within,
+    project,
+    require_form,
+    require_function,
+)
 
 # -- 01.1: Peak activation memory --------------------------------------------------------------------------------------
 
@@ -36,8 +47,12 @@ def _check_peak_memory(answer: Any, width: float, batch: float) -> str:
     The answer is a number of bytes. It passes within 1% of the peak for two hidden layers of ``width`` units
     at batch size ``batch``.
     """
-    if not is_number(answer) or not answer >= 0 or math.isinf(answer):
-        raise Problem(f"{answer!r}, which is not a number of bytes", "Enter one number, such as 12_000.")
+    require_form(
+        answer,
+        is_number(answer) and 0 <= answer < math.inf,
+        "Enter one number, such as 12_000.",
+        kind="a number of bytes",
+    )
 
     correct = _count_activation_bytes(width, 2, batch)
     weights = FLOAT_BYTES * ((INPUTS + 1) * width + (width + 1) * (width + CLASSES))
@@ -296,8 +311,7 @@ def _check_mlp_design(answer: Any) -> str:
     The answer is (layer width, number of hidden layers). It passes if the ratio of backward to forward FLOPs is at
     least `MIN_BETA` and the activations take at most `MAX_BYTES` at batch size 64.
     """
-    if not are_counts(answer, 2):
-        raise Problem(f"{answer!r}", "Enter two positive integers (width, hidden).")
+    require_form(answer, are_counts(answer, 2), "Enter two positive integers (width, hidden).")
 
     # These equal the results of count_flops and live_activations, which take too long for thousands of layers.
     width, hidden = answer

@@ -19,7 +19,17 @@ from ...runtime.scheduling.threads import ProgramError
 from ...trainer.engines.in_process import Virtual
 from ...trainer.results.result import Result
 from ..exercise import Asked, Exercise, Mistake, are_counts, explain_error, has_length, has_same_weights, is_number
-from .checking import Problem, expects, in_case, is_within, require_function, require_keys, run_threads, simulate
+from .checking import (
+    Problem,
+    expects,
+    in_case,
+    is_within,
+    require_form,
+    require_function,
+    require_keys,
+    run_threads,
+    simulate,
+)
 from .student_all_reduce import check_training_loop, create_model
 
 Batch = tuple[Tensor, Tensor]
@@ -366,10 +376,8 @@ def _check_batch_sizes(answer: Any) -> str:
     The answer is a list with one batch size per worker. It passes if the sizes sum to `GLOBAL_BATCH` and the workers
     spend at most 2% of their time waiting at the barrier.
     """
-    if not has_length(answer, len(FACTORS)):
-        raise Problem(f"{answer!r}", "Enter a list of four integers, starting with worker 0.")
-    if not are_counts(answer, len(FACTORS)):
-        raise Problem(f"{answer!r}", "Each batch size must be a positive integer.")
+    require_form(answer, has_length(answer, len(FACTORS)), "Enter a list of four integers, starting with worker 0.")
+    require_form(answer, are_counts(answer, len(FACTORS)), "Each batch size must be a positive integer.")
     if sum(answer) != GLOBAL_BATCH:
         raise Problem(f"{sum(answer)} samples", f"The global batch must have {GLOBAL_BATCH} samples.")
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from ..exercise import TIMEOUT_HINT, Asked, Exercise, Verdict, is_number
 from ..figures.interleaving import ETA, START, WRITES, interleave
-from .checking import Problem, expects, in_case, is_within, require_function, require_keys
+from .checking import Problem, expects, in_case, is_within, require_form, require_function, require_keys
 from .locking import REAL_WAIT_HINT, Trial, Update
 
 ADD, STORE = WRITES
@@ -171,9 +171,8 @@ def _check_worst_order(answer: Any) -> str:
     The answer is a string of nine "A" and nine "B" that gives the order of the threads' steps. It passes if no other
     order loses more updates.
     """
-    if not isinstance(answer, str) or sorted(answer) != ["A"] * 9 + ["B"] * 9:
-        hint = "Give a string of nine letters A and nine letters B, in upper case and without spaces."
-        raise Problem(repr(answer), hint)
+    hint = "Give a string of nine letters A and nine letters B, in upper case and without spaces."
+    require_form(answer, isinstance(answer, str) and sorted(answer) == ["A"] * 9 + ["B"] * 9, hint)
 
     last = interleave(answer, STORE)[-1]
     lost = last.lost

@@ -15,7 +15,7 @@ from ...trainer.engines.in_process import Virtual
 from ...trainer.results.score import is_target_met
 from ..exercise import Asked, Exercise, is_number
 from ..resources import small_task
-from .checking import Problem, expects, format_near, is_count, require_function, require_keys, simulate
+from .checking import Problem, expects, format_near, is_count, require_form, require_function, require_keys, simulate
 from .student_hogwild import check_hogwild
 
 CLOCK = Virtual(jitter=0.3)  # Workers start in phase. This jitter desynchronizes them within about ten batches.
@@ -60,8 +60,7 @@ def _check_worker_count(answer: Any, curvature: float, lr: float) -> str:
     The answer is a worker count. It passes if it is the largest at which learning rate ``lr`` converges on a quadratic
     loss with the given ``curvature``.
     """
-    if not is_count(answer):
-        raise Problem(f"{answer!r}, which is not a number of workers", "Give a positive integer.")
+    require_form(answer, is_count(answer), "Give a positive integer.", kind="a number of workers")
 
     scaled_lr = curvature * lr
     correct = _max_stable_workers(scaled_lr)

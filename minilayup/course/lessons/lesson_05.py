@@ -13,7 +13,7 @@ from ...host.process_state import seeded
 from ...weights.memory import count_bytes
 from ...weights.replica import trainable
 from ..exercise import Asked, Exercise, Mistake
-from .checking import Problem, expects, require_numbers
+from .checking import Problem, expects, require_form, require_numbers
 from .student_hook import check_momentum_hook, check_repaired_hook
 from .update_timeline import compute_timeline
 
@@ -92,7 +92,7 @@ def _check_peak_memory(answer: Any, width: float) -> str:
             Mistake(correct["layer"] / 4, "the number of elements, not bytes", "A float32 takes 4 bytes."),
         ],
     }
-    for update in ("block", "layer"):
+    for update in correct:
         value = answer[update]
         if abs(value - correct[update]) < 0.5:
             continue
@@ -115,8 +115,11 @@ def _check_middle_layers(answer: Any) -> str:
     The answer is a dict with "offset" and "beta". It passes if a second thread reads the updates of at least three of
     eight layers sooner, but not those of the first or last layer.
     """
-    if not isinstance(answer, dict) or not {"offset", "beta"} <= answer.keys():
-        raise Problem(f"{answer!r}", "Give a dict such as {'offset': 50, 'beta': 1}.")
+    require_form(
+        answer,
+        isinstance(answer, dict) and {"offset", "beta"} <= answer.keys(),
+        "Give a dict such as {'offset': 50, 'beta': 1}.",
+    )
     if answer.get("layers", 8) != 8:
         raise Problem(f"{answer['layers']} layers", "Set the number of layers to 8.")
 

@@ -9,7 +9,7 @@ from typing import Any
 from ...topology import peers_of
 from ..exercise import Asked, Exercise, has_length
 from ..figures.gossip_steps import exchanges_to_agree
-from .checking import Problem, expects, format_near, require_number
+from .checking import Problem, expects, format_near, require_form, require_number
 
 
 # -- 08.1 --------------------------------------------------------------------------------------------------------------
@@ -61,8 +61,9 @@ def _check_weighted_exchange(answer: Any) -> str:
     Every exchange must conserve the weighted sum, even if the sender trains while it waits for the reply, and even if
     another exchange is in flight. Each simulation adds one of these difficulties, which tells what caused a failure.
     """
-    if not (has_length(answer, 2) and all(map(callable, answer))):
-        raise Problem(f"{answer!r}", "Submit both functions: (receive, settle).")
+    require_form(
+        answer, has_length(answer, 2) and all(map(callable, answer)), "Submit both functions: (receive, settle)."
+    )
 
     values = _simulate_exchanges(answer)
     spread = max(values) - min(values)

@@ -12,7 +12,7 @@ from ...methods import Method
 from ...runtime.run import Diverged
 from ..exercise import Asked, Exercise, is_method_with_rate
 from ..resources import small_task
-from .checking import Problem, expects, format_near, require_numbers, simulate
+from .checking import Problem, expects, format_near, require_form, require_numbers, simulate
 from .student_layup import check_layup
 from .student_layup_step import check_layup_step
 
@@ -97,8 +97,7 @@ def _check_method_design(answer: Any, megabytes: float) -> str:
 
     Four workers train on shards sorted by label, and one of them is 10 times slower.
     """
-    if not is_method_with_rate(answer):
-        raise Problem(f"{answer!r}", "Submit (method, learning rate), such as (lu.SyncSGD(4), 0.2).")
+    require_form(answer, is_method_with_rate(answer), "Submit (method, learning rate), such as (lu.SyncSGD(4), 0.2).")
 
     method, lr = answer
     if method.workers != 4 or method.threads != 4:
@@ -177,8 +176,11 @@ def _check_push_sum(answer: Any) -> str:
     The answer is a class with ``send`` and ``receive`` methods. It passes if four replicas converge to the mean of
     their initial values in every layer.
     """
-    if not isinstance(answer, type) or not all(hasattr(answer, part) for part in ("send", "receive")):
-        raise Problem(f"{answer!r}", "Submit the class itself, with send and receive methods.")
+    require_form(
+        answer,
+        isinstance(answer, type) and hasattr(answer, "send") and hasattr(answer, "receive"),
+        "Submit the class itself, with send and receive methods.",
+    )
 
     for layers in (1, LAYERS):
         for seed in range(3):

@@ -6,7 +6,16 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ..exercise import Asked, Exercise, has_length, is_number, to_builtin
-from .checking import Problem, expects, format_near, is_count, is_within, require_function, require_numbers
+from .checking import (
+    Problem,
+    expects,
+    format_near,
+    is_count,
+    is_within,
+    require_form,
+    require_function,
+    require_numbers,
+)
 from .student_prefetch import check_prefetch
 
 # -- 10.1 --------------------------------------------------------------------------------------------------------------
@@ -184,8 +193,11 @@ def _check_gpu_sharing(answer: Any) -> str:
     The answer is (worker count, batch size). It passes if the run fits in `MEMORY_GB` gigabytes and trains at least
     `TARGET` samples per second in the steady state.
     """
-    if not has_length(answer, 2) or not all(map(is_count, answer)) or answer[0] > 64:
-        raise Problem(f"{answer!r}", "Give two integers, (workers, batch size), with at most 64 workers.")
+    require_form(
+        answer,
+        has_length(answer, 2) and all(map(is_count, answer)) and answer[0] <= 64,
+        "Give two integers, (workers, batch size), with at most 64 workers.",
+    )
 
     workers, batch_size = answer
     used_gb = FIXED_GB + workers * batch_size * SAMPLE_GB

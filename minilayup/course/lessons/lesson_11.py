@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from ...runtime.comm.transport import Link
 from ...tasks import language_model_loss
 from ..exercise import Asked, Exercise
-from .checking import Problem, expects, is_count, is_within, require_function, require_numbers
+from .checking import Problem, expects, is_count, is_within, require_form, require_function, require_numbers
 
 
 # -- 11.1 --------------------------------------------------------------------------------------------------------------
@@ -170,8 +170,7 @@ def _check_local_steps(answer: Any) -> str:
     The answer is the number of local steps between all-reduces. It passes if it is the smallest for which communication
     takes at most 10% of the time.
     """
-    if not is_count(answer):
-        raise Problem(f"{answer!r}, which is not a number of steps", "Give one positive integer.")
+    require_form(answer, is_count(answer), "Give one positive integer.", kind="a number of steps")
     wait = _wait_fraction(answer)
     wait_with_fewer = _wait_fraction(answer - 1)
     yours = f"H = {answer:g}: all-reduces take {wait:.1%} of the time"

@@ -12,14 +12,14 @@ from torch import Tensor, nn
 
 from ... import theory
 from ..exercise import Asked, Exercise, Mistake, is_number, to_builtin
-from .checking import Problem, expects, flatten, in_case, is_within, require_function
+from .checking import Problem, expects, flatten, in_case, is_within, require_form, require_function
 
 TOLERANCE = 0.02  # Relative, for every numeric answer.
 _is_close = partial(is_within, fraction=TOLERANCE)
 
 
-def _is_positive(answer: Any) -> bool:
-    return is_number(answer) and 0 < answer < math.inf
+def _require_positive(answer: Any) -> None:
+    require_form(answer, is_number(answer) and 0 < answer < math.inf, "Give one positive, finite number.")
 
 
 # -- 13.1 --------------------------------------------------------------------------------------------------------------
@@ -40,8 +40,7 @@ def _check_variance(answer: Any, workers: float, curvature: float, lr: float) ->
     correct = theory.delayed_variance(lr, curvature, noise, tau)
     if answer == correct == math.inf:  # An instructor's parameters may exceed the stability limit.
         return "infinity, because this learning rate is unstable"
-    if not _is_positive(answer):
-        raise Problem(f"{answer!r}", "Give one positive, finite number.")
+    _require_positive(answer)
     without_staleness = theory.delayed_variance(lr, curvature, noise, 0)
     if _is_close(answer, correct):
         return f"{answer:g}, which is {correct / without_staleness:.1f} times the variance without staleness"
@@ -259,8 +258,7 @@ def _compute_floor(lr: float) -> float:
 @expects(f"the learning rate whose noise floor is {FLOOR:g}, within {TOLERANCE:.0%} of that floor")
 def _check_floor(answer: Any) -> str:
     """Check exercise 13.3, in which the student finds the largest learning rate for a given noise floor."""
-    if not _is_positive(answer):
-        raise Problem(f"{answer!r}", "Give one positive, finite number.")
+    _require_positive(answer)
 
     floor = _compute_floor(answer)
     if floor == math.inf:
@@ -293,8 +291,7 @@ LOCAL_STEPS = 16
 @expects(f"the probability at which LayUp's drift equals that of local SGD, within {TOLERANCE:.0%}")
 def _check_probability(answer: Any) -> str:
     """Check exercise 13.4, in which the student chooses LayUp's exchange probability for a drift budget."""
-    if not _is_positive(answer) or answer > 1:
-        raise Problem(f"{answer!r}", "Give one probability, above 0 and at most 1.")
+    require_form(answer, is_number(answer) and 0 < answer <= 1, "Give one probability, above 0 and at most 1.")
 
     budget = theory.local_sgd_drift(1, 1, DRIFT_WORKERS, LOCAL_STEPS)
     ratio = theory.layup_drift(1, 1, DRIFT_WORKERS, answer) / budget

@@ -14,7 +14,7 @@ from ..exercise import Asked, Exercise
 from ..figures.claims import Claim, Register, measure
 from ..figures.verdict import describe_verdict, half_width, interval, verdict
 from ..resources import stored
-from .checking import Problem, expects, format_near, is_count, require_function
+from .checking import Problem, expects, format_near, is_count, require_form, require_function
 
 
 # -- 99.1 --------------------------------------------------------------------------------------------------------------
@@ -25,8 +25,7 @@ def _check_seed_count(answer: Any, claimed: float, true: float, deviation: float
     The answer is a seed count. It passes if it is the smallest whose 95% confidence interval is narrow enough to tell
     the ``claimed`` speedup from the ``true`` one.
     """
-    if not is_count(answer) or answer >= 1e6:
-        raise Problem(f"{answer!r}, which is not a number of seeds", "Give a positive integer.")
+    require_form(answer, is_count(answer) and answer < 1e6, "Give a positive integer.", kind="a number of seeds")
 
     seeds = int(answer)
     distance = abs(math.log(claimed / true))
@@ -68,10 +67,16 @@ def _check_two_conditions(answer: Any) -> str:
     The answer is a dict that maps "reached" and "not reached" to two `Claim` objects, which may differ only in
     condition and seeds. It passes if both outcomes agree with the stored practice runs.
     """
-    if not isinstance(answer, dict) or set(answer) != set(OUTCOMES):
-        raise Problem(f"{answer!r}", 'Give {"reached": Claim(…), "not reached": Claim(…)}.')
-    if not all(isinstance(claim, Claim) for claim in answer.values()):
-        raise Problem(f"{answer!r}", "Both values must be claims. Create them with claims.Claim(…).")
+    require_form(
+        answer,
+        isinstance(answer, dict) and set(answer) == set(OUTCOMES),
+        'Give {"reached": Claim(…), "not reached": Claim(…)}.',
+    )
+    require_form(
+        answer,
+        all(isinstance(claim, Claim) for claim in answer.values()),
+        "Both values must be claims. Create them with claims.Claim(…).",
+    )
 
     by_verdict = {OUTCOMES[key]: claim for key, claim in answer.items()}
     first, second = by_verdict.values()

@@ -20,7 +20,17 @@ from torch import Tensor, nn
 
 from ...host.process_state import preserve_torch_state
 from ..exercise import explain_error
-from .checking import Problem, accepts_arguments, expects, flatten, format_near, in_case, is_close, project
+from .checking import (
+    Problem,
+    accepts_arguments,
+    expects,
+    flatten,
+    format_near,
+    in_case,
+    is_close,
+    project,
+    require_form,
+)
 from .thread_monitor import Aborted, get_call_site
 from .thread_stepper import ThreadStepper
 
@@ -78,9 +88,8 @@ ERROR_HINTS = {
 @expects(EXPECTED, ERROR_HINTS)
 def check_hogwild(answer: Any) -> str:
     """Check exercise 04.4. The answer is a function with the arguments of `SIGNATURE` that trains a model in place."""
-    if not accepts_arguments(answer, 5):
-        hint = f"Define {SIGNATURE} and write answer_04_4 = hogwild."
-        raise Problem(f"{answer!r}, which is not a function of five arguments", hint)
+    hint = f"Define {SIGNATURE} and write answer_04_4 = hogwild."
+    require_form(answer, accepts_arguments(answer, 5), hint, kind="a function of five arguments")
 
     # The first optimizer of a process imports modules for seconds, which must not count against the time limit.
     torch.optim.SGD([torch.zeros(1)])
