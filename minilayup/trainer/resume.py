@@ -218,9 +218,9 @@ def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) ->
     else:
         assembly = Assembly(plan, VirtualClock() if settings["engine"].startswith("Virtual") else RealClock())
         assembly.programs()
-    Segment(state, until=None).begin(assembly.run, assembly.evaluator)
+    Segment(plan, settings["engine"], state).begin(assembly.evaluator)
     assembly.run.clock.ended = state["seconds"]
-    result = assembly.evaluator.result(plan.method, settings)
+    result = assembly.evaluator.result(settings)
     if "model" not in state:  # Saving the result upgrades an older checkpoint.
         state["frozen"] = [True] * len(get_frozen_parameters(plan.model))
         state["model"] = describe_model(assembly.run, lambda: result.model, state["memory"], state["frozen"])

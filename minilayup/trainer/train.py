@@ -44,14 +44,14 @@ from .checks.schedule_check import check_learning_rates
 from .config.devices import check_gpu_copies, select_devices
 from .config.plan import Plan
 from .config.serialization import serialize_optimizer_arguments, summarize_plan
-from .engines.in_process import Threads, Virtual, run_in_threads
+from .engines.in_process import Threads, Virtual, run_in_threads, run_virtual
 from .engines.processes import Processes, run_in_processes
-from .engines.segments import run_segments
+from .engines.segments import Segment, run_segments
 from .engines.watch import Watch
 from .from_core import resolve_method
 from .results.evaluate import EvaluationCallback
 from .results.result import Result
-from .torchrun.engine import Torchrun, report_startup_errors, run_on_hosts
+from .torchrun.engine import Torchrun, report_startup_errors
 
 Engine = Threads | Virtual | Processes | Torchrun
 ENGINES: dict[str, type[Engine]] = {
@@ -347,26 +347,24 @@ def run_plan(
     if end is not None:
         check_learning_rates(plan, start, end)
 
+    segment = Segment(plan, repr(engine), state, progress, watch)
     path = None if save is None else Path(save)
+    run = partial(run_segments, segment, settings=settings, save=path, save_every=save_every)
     # A virtual run is reproducible only if no other run draws from the global RNG, so it holds the lock throughout.
     rng_lock = RNG_LOCK if isinstance(engine, Virtual) else nullcontext()
 
     with _releasing_device_memory(plan), rng_lock, seeded(plan.seed, plan.devices):
-        if isinstance(engine, Virtual):
-            torch.set_num_threads(1)  # Results must not depend on the caller's number of intra-op threads.
-
         if isinstance(engine, Torchrun):
-            result = run_on_hosts(
-                plan, engine, settings, save=path, save_every=save_every, state=state, progress=progress, watch=watch
-            )
+            from .torchrun.rank import start_rank  # Deferred because it loads ZeroMQ.
+
+            with start_rank(plan, engine, save_every, state) as runner:
+                result = run(runner.run_segment, group=runner)
+        elif isinstance(engine, Processes):
+            result = run(partial(run_in_processes, engine))
+        elif isinstance(engine, Virtual):
+            result = run(partial(run_virtual, engine))
         else:
-            if isinstance(engine, Processes):
-                run_segment = partial(run_in_processes, plan, engine, progress, watch)
-            else:
-                run_segment = partial(run_in_threads, plan, engine, progress, watch)
-            result = run_segments(
-                plan, repr(engine), settings, run_segment, save=path, save_every=save_every, state=state
-            )
+            result = run(run_in_threads)
 
     if end is None:  # Only now is the length of the run known.
         check_learning_rates(plan, start, result.samples)

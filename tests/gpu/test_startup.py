@@ -32,6 +32,6 @@ def test_timeouts_at_startup_name_the_remedy_for_nccl_only_on_gpus(devices, monk
 
     plan = SimpleNamespace(method=lu.SyncSGD(2), devices=[torch.device(devices[0])])
     mesh = SimpleNamespace(rank=0, ranks=2, lost={})
-    RankRunner(plan, mesh, start_timeout=-1, patience=1, progress=False, watch=None)
+    RankRunner(plan, SimpleNamespace(start=-1), mesh)
     for message in (str(caught.value), mesh.poll_failure()):
         assert ("NCCL_P2P_DISABLE=1" in message) == (devices == ONE_GPU)

@@ -152,18 +152,15 @@ def train(
     return lu.train(task, method, engine=lu.Torchrun(**timeouts), batch_size=8, progress=False, **options)
 
 
-def find_runs(function):
-    """Yield the `Run` objects among the arguments of nested partial functions."""
-    for argument in function.args:
-        if isinstance(argument, lu.Run):
-            yield argument
-        elif isinstance(argument, partial):
-            yield from find_runs(argument)
+def get_run(result):
+    """Return the `Run` of a result on the CPU, from the arguments of the function that collects its checkpoint."""
+    evaluator, _ = result.state.collect.args
+    return evaluator.run
 
 
 def summarize(result, rank):
     """Return the values that tests check, from the result and from this rank's `Run`."""
-    run = next(find_runs(result.state.collect))
+    run = get_run(result)
     ledger = run.transport.exchange.ledger
     layers = run.replicas[rank].layers
     weights = torch.cat([tensor.detach().flatten() for tensor in (*result.model.parameters(), *result.model.buffers())])

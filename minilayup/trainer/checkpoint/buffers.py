@@ -9,6 +9,18 @@ from torch import Tensor, nn
 from ...runtime.run import Run
 from ...weights.copying import address, has_same_values
 from ...weights.replica import get_frozen_parameters
+from .file import random_state
+
+
+def save_local_state(run: Run, rng_states: dict[str, Any]) -> dict[str, Any]:
+    """Return the entries of a checkpoint that differ between the ranks of a multi-node run."""
+    return {
+        "memory": save_buffers(run),
+        "model_states": run.model_states.save(),
+        "workers": [random_state(run.random(worker)) for worker in range(run.workers)],
+        "streams": rng_states,
+        "trace": run.trace.save(),
+    }
 
 
 def save_buffers(run: Run) -> list[Any]:

@@ -29,7 +29,7 @@ from ...weights.copying import address, copy_model
 from ...weights.replica import Replica, device_of, find_statistics, non_trainable_tensors
 from ..checkpoint.group import Group
 from ..config.plan import Plan
-from ..results.evaluate import Evaluator, find_non_finite_layers
+from ..results.evaluate import Evaluator, find_non_finite_layer
 from ..results.score import eval_mode
 from .custom_state import is_builtin
 from .preflight import load_trial_batch
@@ -77,22 +77,22 @@ def check_masks(method: Method, initial_magnitudes: dict[str, float]) -> None:
 def describe_diverged_weights(run: Run) -> str:
     """Return a phrase that names the first layer with non-finite weights, or an empty string."""
     layers = [layer for replica in _get_own_replicas(run) for layer in replica.layers]
-    names = find_non_finite_layers(layers, run.plan.traits.initial_magnitudes)
-    return f"the weights of layer '{names[0]}' are not finite" if names else ""
+    name = find_non_finite_layer(run, layers)
+    return name and f"the weights of layer '{name}' are not finite"
 
 
-def check_health(plan: Plan, run: Run, evaluator: Evaluator, initial_counts: Counter[Any], group: Group) -> Health:
+def check_health(plan: Plan, evaluator: Evaluator, initial_counts: Counter[Any], group: Group) -> Health:
     """Check the state of a run with finite weights. All ranks call this together and get the same result.
 
     The loss and the dataset may have their own state, such as a generator, so they are called only on suspicion.
 
     Args:
         plan: The training configuration.
-        run: The paused or finished run.
-        evaluator: Its evaluator.
+        evaluator: The evaluator of the paused or finished run.
         initial_counts: The result of `count_non_finite_state` before training. Those values are intentional.
         group: The ranks of the run.
     """
+    run = evaluator.run
     replicas = _get_own_replicas(run)
     buffers = [name for replica in replicas for name in _find_non_finite_buffers(run, replica)]
     initial_losses = [plan.traits.initial_loss, evaluator.points[0].score]  # An accuracy is at most 1.

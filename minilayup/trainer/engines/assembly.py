@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 
-from ...errors import warn
 from ...runtime.comm.collectives import Collectives
 from ...runtime.comm.links import as_network
 from ...runtime.comm.transport import LinkTransport, Transport
@@ -38,18 +37,6 @@ from ..results.evaluate import Evaluator
 from ..results.observers import RealObserver, TracedRun
 from .warm_up import add_warm_ups
 
-MakeObserver = Callable[[Run, Evaluator, Slowdowns], Observer]
-
-
-def make_real_observer(run: Run, evaluator: Evaluator, slowdowns: Slowdowns) -> Observer:
-    """Create the `RealObserver` for a run in wall-clock time, given each thread's slowdown factor."""
-    observer = RealObserver(run.clock, run.trace, slowdowns, evaluator.record_loss)
-    if gpus := list(filter(is_gpu, map(run.device, range(run.plan.method.threads)))):
-        observer.by_layer |= run.link is not None
-        # A delayed message must not start early. Threads that share a GPU keep it busy for each other.
-        observer.runs_ahead = run.link is None and len(set(gpus)) == len(gpus)
-    return observer
-
 
 class Assembly:
     """A `Run` and its `Evaluator`, built from a `Plan`.
@@ -67,6 +54,9 @@ class Assembly:
         transport: Factory for the gossip transport, called with the clock, the `SideStreams`, the exchange rule, the
             number of writers and the memory. Default: chosen from the plan's devices and link.
         evaluator: Factory with the signature of `Evaluator`.
+
+    Attributes:
+        slowdowns: The slowdown factor of each thread, which `programs` assigns.
     """
 
     def __init__(
@@ -81,8 +71,7 @@ class Assembly:
         transport: Callable[..., Transport] | None = None,
         evaluator: Callable[..., Evaluator] = Evaluator,
     ) -> None:
-        if memory is None:
-            memory = Memory()
+        memory = memory or Memory()
         self._plan = plan
         self._network = as_network(clock, plan.link)
         self._gpu_state = GPUState(in_order=plan.method.exchange_rule().in_order)
@@ -105,24 +94,23 @@ class Assembly:
         )
         self.run.model_states.device = plan.devices[0]
         self.run.model_states.run_example = self._run_example
-        self.evaluator = evaluator(self.run, plan.every, on_the_fly=True)
-        self.evaluator.on_evaluation = plan.on_evaluation
+        self.evaluator = evaluator(self.run)
+        self.slowdowns = Slowdowns(clock, plan.method.threads)
         if not plan.traits.is_thread_safe and isinstance(clock, RealClock):
             self.run.pass_lock = threading.Lock()
         self._custom_state: StateMonitor | None = None
 
-    def programs(self, observer: MakeObserver = make_real_observer) -> list[Program]:
+    def programs(self, observer: Observer | None = None) -> list[Program]:
         """Create the method's threads, each with an index, a seed, a slowdown factor and, on a GPU, a CUDA stream.
 
         Args:
-            observer: Factory for the observer that times and records forward and backward passes.
+            observer: The observer that times and records forward and backward passes. Default: a `RealObserver`.
         """
         plan = self._plan
         run = self.run
 
         # The observer must exist before the method creates views, so the factors are assigned afterward.
-        slowdowns = Slowdowns(run.clock, plan.method.threads)
-        run.set_observer(observer(run, self.evaluator, slowdowns), self.evaluator.snapshot_if_due)
+        run.set_observer(observer or self._make_real_observer(), self.evaluator.snapshot_if_due)
         programs = self._create_programs()
         run.trace.programs = programs
         if len(programs) > len(run.replicas):
@@ -131,7 +119,7 @@ class Assembly:
                 for tensor in replica.buffers():
                     stop_sharing(tensor)
         check_slow(plan.slow, {key for program in programs for key in (program.worker, program.group)})
-        slowdowns.assign(programs, plan.slow, plan.moving)
+        self.slowdowns.assign(programs, plan.slow, plan.moving)
 
         for index, program in enumerate(programs):
             program.index = index
@@ -143,6 +131,15 @@ class Assembly:
         if isinstance(run.clock, RealClock):
             add_warm_ups(plan, run, programs, self._gpu_state)
         return programs
+
+    def _make_real_observer(self) -> RealObserver:
+        run = self.run
+        observer = RealObserver(run.clock, run.trace, self.slowdowns, self.evaluator.record_loss)
+        if gpus := list(filter(is_gpu, map(run.device, range(run.plan.method.threads)))):
+            observer.by_layer |= run.link is not None
+            # A delayed message must not start early. Threads that share a GPU keep it busy for each other.
+            observer.runs_ahead = run.link is None and len(set(gpus)) == len(gpus)
+        return observer
 
     def _make_view(self, replica: Replica, loss: Loss, *args: Any, **kwargs: Any) -> View:
         """Create a CPU or GPU `View` of a replica that computes in the `Plan`'s precision and memory format."""
@@ -203,7 +200,7 @@ class Assembly:
     def warn_about_replaced_state(self) -> None:
         """Warn after training if user-defined code has kept state that the run neither checkpoints nor shares."""
         if self._custom_state is not None and self._custom_state.has_changed():
-            warn(
+            self.run._on_warning(
                 f"{self._plan.method.name} or its optimizer stored a new tensor or changed a NumPy array or a Python "
                 "number during training. It is outside the run's memory, so checkpoints and other processes do not see "
                 "it. If training depends on it, create it as a tensor before the threads start. Update it in place."

@@ -5,19 +5,17 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, fields
-from functools import partial
 from typing import ClassVar
 
 import torch
 
-from ...errors import Diverged, SetupError, choose, number, warn
+from ...errors import choose, number, warn
 from ...host.process_state import get_library_rng_states, set_library_rng_states
 from ...runtime.costs import BUCKET_BYTES, Cost, HostCosts, count_flops, layer_costs, resolve_cost
 from ...runtime.gpu.streams import synchronize
 from ...runtime.run import Run
 from ...runtime.scheduling.clocks import RealClock, VirtualClock
-from ...runtime.scheduling.stragglers import Slowdowns
-from ...runtime.scheduling.threads import Program, ProgramError
+from ...runtime.scheduling.threads import Clock, Program
 from ...runtime.view import Observer
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..checkpoint.file import random_state, set_random_state
@@ -29,7 +27,6 @@ from ..results.evaluate import Evaluator
 from ..results.observers import VirtualObserver, make_jitter_rng
 from .assembly import Assembly
 from .segments import Segment
-from .watch import Watch
 
 
 @dataclass(frozen=True)
@@ -96,84 +93,66 @@ class Virtual:
         run.host_costs = HostCosts(self.send_cost, self.all_reduce_cost, BUCKET_BYTES[self.buckets])
 
 
-def run_in_threads(
-    plan: Plan, engine: Threads | Virtual, progress: bool, watch: Callable[[Watch], None] | None, segment: Segment
-) -> tuple[Run, Evaluator]:
-    """Train in threads of this process until the next checkpoint or the end of the run.
-
-    Args:
-        plan: The validated training configuration.
-        engine: The engine settings, which select wall-clock or virtual time.
-        progress: Whether to show a progress bar.
-        watch: Callback that is invoked periodically during training.
-        segment: The state to start from. Its clock time and RNG states are updated in place.
-
-    Returns:
-        The `Run` with its trained replicas, and the `Evaluator` that holds its test scores.
-    """
-    if isinstance(engine, Virtual):
-        return _run_virtual(plan, engine, progress, watch, segment)
-
+def run_in_threads(segment: Segment) -> Evaluator:
+    """Train in concurrent threads until the next checkpoint or the end of the run, and return the run's evaluator."""
+    plan = segment.plan
     clock = RealClock()
-    assembly = Assembly(plan, clock, until=segment.until)
-    assembly.run.keeps_initial_weights = not is_builtin(plan.method)
+    assembly = _assemble(segment, clock)
     programs = assembly.programs()
-    segment.begin(assembly.run, assembly.evaluator)
+    segment.begin(assembly.evaluator)
     clock.rng_state = segment.rng_states.get("process")
     set_device_rng_states(plan.devices, segment.rng_states.get("devices"), assembly.run.samples)
 
-    _run_programs(plan, assembly, programs, progress, watch, segment)
+    _run_programs(assembly, programs, segment)
 
     segment.seconds = clock.ended
     segment.rng_states |= {"process": clock.rng_state, "devices": get_device_rng_states(plan.devices)}
-    return assembly.run, assembly.evaluator
+    return assembly.evaluator
 
 
-def _run_virtual(
-    plan: Plan, engine: Virtual, progress: bool, watch: Callable[[Watch], None] | None, segment: Segment
-) -> tuple[Run, Evaluator]:
-    """Train on the virtual clock until the next checkpoint or the end of the run.
+def run_virtual(engine: Virtual, segment: Segment) -> Evaluator:
+    """Train on the virtual clock until the next checkpoint or the end of the run, and return the run's evaluator.
 
     Each thread has its own PyTorch RNG state, and a separate RNG that varies its simulated compute times.
-
-    Returns:
-        The `Run` with its trained replicas, and the `Evaluator` that holds its test scores.
     """
+    torch.set_num_threads(1)  # Results must not depend on the caller's number of intra-op threads.
+    plan = segment.plan
     clock = VirtualClock()
-    assembly = Assembly(plan, clock, until=segment.until)
-    assembly.run.keeps_initial_weights = not is_builtin(plan.method)
+    assembly = _assemble(segment, clock)
     engine._prepare(assembly.run)
     jitter_rngs = [make_jitter_rng(index, plan.seed) for index in range(plan.method.threads)]
-    programs = assembly.programs(partial(_make_virtual_observer, plan, engine, jitter_rngs))
+    programs = assembly.programs(_make_virtual_observer(plan, engine, jitter_rngs, assembly))
     evaluator = assembly.evaluator
     if plan.trace and len(assembly.run.replicas) > 1 and not plan.method.identical:
         evaluator.drift_meter = DriftMeter(evaluator.measure_drift, (engine.forward + engine.backward) / 2)
         clock.on_advance = evaluator.drift_meter.on_advance
-    segment.begin(assembly.run, evaluator)
+    segment.begin(evaluator)
     saved = segment.rng_states
     for program, torch_state, jitter_state in zip(programs, saved.get("programs", []), saved.get("jitter", [])):
         program.rng_state = torch_state
         set_random_state(jitter_rngs[program.index], jitter_state)
 
-    _run_programs(plan, assembly, programs, progress, watch, segment)
+    _run_programs(assembly, programs, segment)
 
     segment.seconds = clock.now()
     segment.rng_states |= {
         "programs": [program.rng_state for program in programs],
         "jitter": [random_state(rng) for rng in jitter_rngs],
     }
-    return assembly.run, assembly.evaluator
+    return evaluator
+
+
+def _assemble(segment: Segment, clock: Clock) -> Assembly:
+    assembly = Assembly(segment.plan, clock, until=segment.until)
+    assembly.run.keeps_initial_weights = not is_builtin(segment.plan.method)
+    return assembly
 
 
 def _make_virtual_observer(
-    plan: Plan,
-    engine: Virtual,
-    jitter_rngs: list[random.Random],
-    run: Run,
-    evaluator: Evaluator,
-    slowdowns: Slowdowns,
+    plan: Plan, engine: Virtual, jitter_rngs: list[random.Random], assembly: Assembly
 ) -> Observer:
     """Create the `Observer` that advances the virtual clock by each layer's simulated compute time."""
+    run = assembly.run
     data = run.task.batch(torch.arange(plan.batch_size), run.device(0), run.seed, 0)
     costs = layer_costs(
         engine.cost, run.task, run.model, data, plan.layers, forward=engine.forward, backward=engine.backward
@@ -187,8 +166,8 @@ def _make_virtual_observer(
     observer = (crowded.CrowdedObserver if is_crowded else VirtualObserver)(
         clock=run.clock,
         trace=run.trace,
-        slow=slowdowns,
-        check=evaluator.record_loss,
+        slow=assembly.slowdowns,
+        check=assembly.evaluator.record_loss,
         costs=costs,
         jitter=engine.jitter,
         per=engine.per,
@@ -201,30 +180,18 @@ def _make_virtual_observer(
     return observer
 
 
-def _run_programs(
-    plan: Plan,
-    assembly: Assembly,
-    programs: list[Program],
-    progress: bool,
-    watch: Callable[[Watch], None] | None,
-    segment: Segment,
-) -> None:
+def _run_programs(assembly: Assembly, programs: list[Program], segment: Segment) -> None:
     """Run the training threads to completion while the calling thread reports progress and handles Ctrl-C."""
     run = assembly.run
-    if len(programs) > plan.method.threads:
-        warn(describe_uncounted_threads(plan.method, programs))
+    if len(programs) > run.plan.method.threads:
+        warn(describe_uncounted_threads(run.plan.method, programs))
 
     set_library_rng_states(segment.rng_states.get("libraries"))
     initial_states = get_library_rng_states()
-    try:
-        with segment.monitor(run, assembly.evaluator, progress, watch) as report_progress:
-            run.clock.run(programs, report_progress)
-            synchronize(plan.devices)  # messages still in flight were merged after the threads synchronized
-            report_progress()
-    except ProgramError as error:
-        if isinstance(error.__cause__, (Diverged, SetupError)):
-            raise error.__cause__ from None
-        raise
+    with segment.monitor(assembly.evaluator) as report_progress:
+        run.clock.run(programs, report_progress)
+        synchronize(segment.plan.devices)  # messages still in flight were merged after the threads synchronized
+        report_progress()
     run.model_states.finish()
     if (states := get_library_rng_states()) != initial_states:  # Most runs use only PyTorch's RNG.
         segment.rng_states["libraries"] = states

@@ -8,7 +8,6 @@ continue without it.
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -39,7 +38,6 @@ from ..config.plan import Plan
 from ..results.evaluate import Evaluator
 from .assembly import Assembly
 from .segments import Segment
-from .watch import Watch
 from .worker_pool import WorkerPool
 
 ALTERNATIVE = "use engine='threads'"
@@ -72,24 +70,13 @@ class Processes:
         number("patience", self.patience, 0, open_low=True)
 
 
-def run_in_processes(
-    plan: Plan, engine: Processes, progress: bool, watch: Callable[[Watch], None] | None, segment: Segment
-) -> tuple[Run, Evaluator]:
-    """Train with one process per worker until the next checkpoint or the end of the run.
-
-    Args:
-        plan: The validated training configuration.
-        engine: The start method and heartbeat timeout.
-        progress: Whether to show a progress bar.
-        watch: Callback that is invoked periodically during training.
-        segment: The state to start from. Its clock time and RNG states are updated in place.
-
-    Returns:
-        The `Run` with its trained replicas, and the `Evaluator` that holds its test scores.
+def run_in_processes(engine: Processes, segment: Segment) -> Evaluator:
+    """Train with one process per worker until the next checkpoint or the end of the run, and return its evaluator.
 
     Raises:
         WorkerLost: If a worker fails to start, a synchronous method loses a worker, or all workers are lost.
     """
+    plan = segment.plan
     on_gpu = is_gpu(plan.devices[0])
     if on_gpu:
         _check_gpu_merge_order(plan.method)
@@ -108,19 +95,19 @@ def run_in_processes(
         assembly = _assemble(plan, SharedMemory(blocks, f"{folder}/lock", fresh=True), segment.until)
         run = assembly.run
         evaluator = assembly.evaluator
-        segment.begin(run, evaluator)
+        segment.begin(evaluator)
         if segment.is_resumed and run.failures:
-            _restore_lost_workers(run)
+            _restore_lost_workers(run, evaluator.take_snapshot())
         release_gpu_memory(plan.devices)  # workers can neither wait on this process's CUDA streams nor use its cache
 
         pool = WorkerPool(run, Path(folder), patience=engine.patience, imports_main=imports_main)
         cleanup.callback(pool.shutdown)
-        report_progress = cleanup.enter_context(segment.monitor(run, evaluator, progress, watch))
+        report_progress = cleanup.enter_context(segment.monitor(evaluator))
         try:
             # Sending the plan moves the dataset into shared memory.
             with hide_main_module(not imports_main), explain_shared_memory_errors(ALTERNATIVE):
                 payload = SharedPayload(worker_plan)
-                pool.start_processes(context, payload, blocks, segment, is_watched=watch is not None)
+                pool.start_processes(context, payload, blocks, segment)
             pool.wait_until_ready(segment)
         except (WorkerLost, OSError, EOFError):
             # A signal to the process group kills the fork server and the workers that have no handler yet.
@@ -128,7 +115,7 @@ def run_in_processes(
                 raise
         if segment.stopped:
             run.clock.ended = segment.seconds
-            return run, evaluator
+            return evaluator
 
         pool.start_training(segment.seconds)
         while pool.active:
@@ -140,21 +127,19 @@ def run_in_processes(
         raise WorkerLost(f"All workers were lost. {reasons}")
     segment.rng_states = pool.rng_states
     segment.seconds = run.clock.ended
-    return run, evaluator
+    return evaluator
 
 
-def _restore_lost_workers(run: Run) -> None:
+def _restore_lost_workers(run: Run, snapshot: Snapshot) -> None:
     """Let the lost workers of a checkpoint train again, from the survivors' average and with a push-sum weight of 1."""
     exchange = run.transport.exchange
     survivors = [replica for replica in run.replicas if replica.worker not in run.failures]
-    weights = [[exchange.weight(layer.index, replica.worker) for layer in replica.layers] for replica in survivors]
-    snapshot = Snapshot(0, 0, 0.0, 0.0, layers=[replica.flats for replica in survivors], buffers=[], weights=weights)
     for replica in run.replicas:
         # A shared replica has kept training, and the cumulative rule delivers the missed steps by itself.
         if replica.worker in run.failures and survivors and not isinstance(exchange, Cumulative):
             for layer in replica.layers:
                 exchange.take(replica.worker, layer)  # Empties its queue, whose push-sum weight was written off.
-            average_into(replica.flats, snapshot)
+            average_into(replica.flats, snapshot)  # Lost workers have zero weight in it.
             for buffer, current in zip(replica.buffers(), survivors[0].buffers(), strict=True):
                 buffer.data.copy_(current)
 

@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NoReturn
 
 from ...errors import DIVERGENCE_ADVICE, ArgumentError, DataError, Diverged, WorkerLost, warn
 from ..checkpoint.doubt import describe_split, get_attempts, is_continuation, read_existing, write_with_doubt
@@ -14,13 +14,6 @@ from ..checkpoint.file import FileVersion, check_writable, get_file_version
 from ..checkpoint.group import Group
 from ..checks.divergence import Health
 from ..results.evaluate import Evaluator
-
-
-class _Outcome(NamedTuple):
-    """The result of the leader's write. The message says why the state is not the complete checkpoint, or is empty."""
-
-    message: str
-    is_in_side_file: bool = False
 
 
 class Saver:
@@ -76,36 +69,37 @@ class Saver:
         has_failed = any(self._group.all_gather(has_failed))
         self.has_reported_health = bool(health.defect)
         while True:
-            state = {**get_state(), "doubt": health.doubt}
+            state = get_state()
             if health.defect:
                 reason = f"Training diverged: {health.defect}. Any earlier checkpoint is unchanged. {DIVERGENCE_ADVICE}"
                 return state, _describe_failure(state, reason)
 
-            outcome = self._write(state, has_failed) if evaluator.complete else None
+            message, is_in_side_file = self._write(state, has_failed) if evaluator.complete else (None, False)
             try:
-                outcomes = [each for each in self._group.all_gather(outcome and list(outcome)) if each is not None]
+                outcomes = self._group.all_gather([message, is_in_side_file])
             except WorkerLost:
-                if outcome and outcome.message:
-                    warn(outcome.message)
+                if message:
+                    warn(message)
                 raise
-            if outcomes:
-                message, is_in_side_file = outcomes[0]
-                self.has_reported_health = is_in_side_file and bool(health.doubt)
-                return state, message
+            for message, is_in_side_file in outcomes:
+                if message is not None:  # This rank is the leader.
+                    self.has_reported_health = is_in_side_file and bool(health.doubt)
+                    return state, message
             if evaluator.run.synchronous:
                 return state, _describe_failure(state, "The leader rank was lost.")
             self._group.gather_again()
 
-    def _write(self, state: dict[str, Any], has_failed: bool) -> _Outcome:
+    def _write(self, state: dict[str, Any], has_failed: bool) -> tuple[str, bool]:
+        """Return why the state is not the complete checkpoint, if so, and whether it is in the side file."""
         if self.path is None:
-            return _Outcome(_describe_failure(state, "The leader rank has no save= path."))
+            return _describe_failure(state, "The leader rank has no save= path."), False
         try:
             path, message = write_with_doubt(
                 self.path, state, partial(self._find_doubt, state, has_failed), self._written
             )
         except (ArgumentError, DataError) as error:
-            return _Outcome(_describe_failure(state, str(error)))
-        return _Outcome(message, is_in_side_file=path != self.path)
+            return _describe_failure(state, str(error)), False
+        return message, path != self.path
 
     def _find_doubt(self, state: dict[str, Any], has_failed: bool, checkpoint: Path) -> str:
         if not state["samples"] and not state["stopped_early"]:
@@ -121,14 +115,12 @@ class Saver:
         return "This rank was evicted" if self._group.is_evicted else ""
 
 
-def get_checked_state(get_state: Callable[[], dict[str, Any]], health: Health) -> dict[str, Any]:
-    """Return the state for `Result.save`, or raise `Diverged` if training could not continue from it."""
-    if health.defect:
-        raise Diverged(
-            f"Training could not continue from a checkpoint of this run: {health.defect}. "
-            "To keep the weights anyway, use torch.save(result.model.state_dict(), path)."
-        )
-    return {**get_state(), "doubt": health.doubt}
+def refuse_to_save(defect: str) -> NoReturn:
+    """Raise the error of `Result.save` for a state from which training could not continue."""
+    raise Diverged(
+        f"Training could not continue from a checkpoint of this run: {defect}. "
+        "To keep the weights anyway, use torch.save(result.model.state_dict(), path)."
+    )
 
 
 def _describe_failure(state: dict[str, Any], reason: str) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -18,24 +18,25 @@ from typing import Any
 from torch import nn
 
 from ...display.progress import ProgressLog, progress_bar
-from ...errors import DIVERGENCE_ADVICE, Diverged, WorkerLost, warn
+from ...errors import DIVERGENCE_ADVICE, Diverged, SetupError, WorkerLost, warn
 from ...host.signals import DeferredSignals
 from ...runtime.comm.transport import warn_about_skipped_sends
 from ...runtime.gpu.streams import is_gpu
 from ...runtime.run import Run
+from ...runtime.scheduling.threads import ProgramError
 from ...runtime.scheduling.trace import Trace
 from ...weights.replica import get_frozen_parameters
-from ..checkpoint.buffers import load_buffers, save_buffers
-from ..checkpoint.file import random_state, set_random_state
+from ..checkpoint.buffers import load_buffers, save_local_state
+from ..checkpoint.file import set_random_state
 from ..checkpoint.frozen import LazyState, defer_frozen_weights, find_omitted
 from ..checkpoint.group import ALONE, Group
 from ..checkpoint.weights import describe_model
-from ..checks.divergence import check_health, count_non_finite_state, describe_diverged_weights
+from ..checks.divergence import Health, check_health, count_non_finite_state, describe_diverged_weights
 from ..config.plan import Plan
 from ..config.serialization import serialize_plan
 from ..results.evaluate import Evaluator
 from ..results.result import Point, Result
-from .saving import Saver, get_checked_state
+from .saving import Saver, refuse_to_save
 from .watch import Watch
 
 COLLECT_ABOVE_BYTES = 2**25  # A full garbage collection takes too long to be worthwhile for smaller runs.
@@ -43,10 +44,14 @@ COLLECT_ABOVE_BYTES = 2**25  # A full garbage collection takes too long to be wo
 
 @dataclass
 class Segment:
-    """An engine's inputs and outputs for the part of a run between two checkpoints.
+    """An engine's inputs and outputs for the part of a run between two checkpoints. It serves each part in turn.
 
     Attributes:
+        plan: The validated training configuration.
+        engine: The engine's ``repr``, to store in checkpoints.
         state: The checkpoint to start from, or None in a new run.
+        progress: Whether to show a progress bar.
+        watch: Callback that is invoked periodically during training.
         until: Total sample count at which the segment ends, or None to use up the budget.
         rng_states: Engine-specific RNG states by name. The engine reads them at the start and replaces them at the end.
         seconds: The clock time, which the engine advances to the end of the segment.
@@ -64,8 +69,12 @@ class Segment:
         log: The previous segment's progress log, whose clock continues.
     """
 
+    plan: Plan
+    engine: str
     state: dict[str, Any] | None
-    until: int | None
+    progress: bool = False
+    watch: Callable[[Watch], None] | None = None
+    until: int | None = None
     rng_states: dict[str, Any] = field(default_factory=dict)
     seconds: float = 0.0
     stopped: bool = False
@@ -86,6 +95,10 @@ class Segment:
         """Whether the segment starts from a file, rather than from the previous segment or the initial weights."""
         return self.state is not None and self.trace is None
 
+    def stop(self) -> None:
+        """Request a graceful stop."""
+        self.stopped = True
+
     def guard(self, callback: Callable[..., Any] | None) -> Callable[..., Any] | None:
         """Wrap a user's callback so that an exception in it stops the run gracefully, if the run is saved."""
         if callback is None or not self.is_saved:
@@ -97,24 +110,24 @@ class Segment:
                     return callback(*arguments)
                 except Exception as error:
                     self.error = error
-                    self.stopped = True
+                    self.stop()
             return None
 
         return guarded
 
     @contextmanager
-    def monitor(
-        self, run: Run, evaluator: Evaluator, progress: bool, watch: Callable[[Watch], None] | None
-    ) -> Iterator[Callable[[], None]]:
+    def monitor(self, evaluator: Evaluator) -> Iterator[Callable[[], None]]:
         """Yield a function that updates the progress bar, calls ``watch`` and passes on a request to stop.
 
-        The engine calls it several times per second during training. ``progress`` is whether to show the bar.
+        The engine trains within this context, and calls the function several times per second. A `Diverged` or
+        `SetupError` from a training thread leaves the context without its `ProgramError` wrapper.
         """
-        bar = self.log or progress_bar(run.budget.samples, "samples", run.plan.method.name, progress, run.samples)
+        run = evaluator.run
+        bar = self.log or progress_bar(self.plan.samples, "samples", self.plan.method.name, self.progress, run.samples)
         if isinstance(bar, ProgressLog):
             self.log = bar
-        handle = Watch(run, evaluator)
-        watch = self.guard(watch)
+        handle = Watch(evaluator)
+        watch = self.guard(self.watch)
 
         def report_progress() -> None:
             bar.update(run.samples - bar.n)
@@ -123,21 +136,28 @@ class Segment:
             if self.stopped:
                 run.budget.close()
 
-        with closing(bar):
+        try:
             yield report_progress
+        except ProgramError as error:
+            if isinstance(error.__cause__, (Diverged, SetupError)):
+                raise error.__cause__ from None
+            raise
+        finally:
+            bar.close()
 
-    def attach(self, run: Run, evaluator: Evaluator) -> None:
+    def attach(self, evaluator: Evaluator) -> None:
         """Prepare a newly assembled run for being saved. `begin` calls this."""
-        self.non_finite = count_non_finite_state(run)
-        evaluator.on_evaluation = self.guard(evaluator.on_evaluation)
+        self.non_finite = count_non_finite_state(evaluator.run)
+        evaluator.on_evaluation = self.guard(self.plan.on_evaluation)
         evaluator.is_interrupted = lambda: self.stopped
 
-    def begin(self, run: Run, evaluator: Evaluator) -> None:
+    def begin(self, evaluator: Evaluator) -> None:
         """Load the checkpoint into a newly assembled run. Without one, evaluate the initial weights."""
-        self.attach(run, evaluator)
+        self.attach(evaluator)
+        run = evaluator.run
         state = self.state
         if state is None:
-            evaluator.take_snapshot()
+            evaluator.evaluate_now()
             return
 
         load_buffers(run, state["memory"])
@@ -148,7 +168,8 @@ class Segment:
         run.trace.load(state["trace"])
         for worker, rng_state in enumerate(state["workers"]):
             set_random_state(run.random(worker), rng_state)
-        evaluator.points = [_load_point(fields) for fields in state["points"]]
+        for fields in state["points"]:
+            evaluator.points.append(Point(**{**fields, "drift_layers": tuple(fields["drift_layers"])}))
         evaluator.watched = self.watched or evaluator.loss_totals()
         evaluator.unscored = self.unscored
         if self.trace is not None:
@@ -161,32 +182,52 @@ class Segment:
         if evaluator.drift_meter is not None:  # Earlier releases stored no samples, so the average then starts here.
             evaluator.drift_meter.state = list(state.get("drift") or [0.0, self.seconds, 0.0, 0.0])
 
+    def collect_state(self, evaluator: Evaluator, health: Health, model: nn.Module | None = None) -> dict[str, Any]:
+        """Return the checkpoint at the end of the segment, as plain Python values and tensors, for `LazyState`.
 
-def _load_point(fields: dict[str, Any]) -> Point:
-    fields = {**fields, "drift_layers": tuple(fields["drift_layers"])}
-    return Point(**fields)
+        ``model`` is the averaged model, if it has been built already.
+        """
+        run = evaluator.run
+        local_state = save_local_state(run, self.rng_states)
+        memory = local_state["memory"]
+        # Another rank may omit a frozen parameter that has changed on this one.
+        omitted = [is_omitted or bool(self.ranks) for is_omitted in find_omitted(run, memory)]
+        get_model = evaluator.build_averaged_model if model is None else lambda: model
+        entry = describe_model(run, get_model, memory, omitted) if evaluator.complete else "only the leader has it"
+        return {
+            "what": {**serialize_plan(self.plan), "engine": self.engine},
+            "samples": run.samples,
+            "seconds": self.seconds,
+            **local_state,
+            "frozen": omitted,
+            "model": entry,
+            "points": self.points,
+            "lost": dict(run.failures),
+            "ranks": self.ranks,
+            "stopped_early": evaluator.has_stopped_early,
+            "attempts": self.attempts,
+            "resumed_at": self.resumed_at,
+            "drift": evaluator.drift_meter and evaluator.drift_meter.state,
+            "doubt": health.doubt,
+        }
 
 
 def run_segments(
-    plan: Plan,
-    engine: str,
+    segment: Segment,
+    run_segment: Callable[[Segment], Evaluator],
     settings: dict[str, Any],
-    run_segment: Callable[[Segment], tuple[Run, Evaluator]],
     save: Path | None,
     save_every: int | None,
-    state: Any,
     group: Group = ALONE,
 ) -> Result:
     """Run a training `Plan` to completion, saving checkpoints along the way.
 
     Args:
-        plan: The validated training configuration.
-        engine: The engine's ``repr``, to store in checkpoints.
+        segment: The first segment.
+        run_segment: The engine's function that trains up to the next checkpoint, and returns the run's evaluator.
         settings: The settings to record in the result.
-        run_segment: The engine's function that trains up to the next checkpoint.
         save: The checkpoint file, or None to save nothing.
         save_every: Samples between checkpoints, or None to save only at the end.
-        state: The checkpoint to resume from, or None for a new run.
         group: The ranks of a multi-node run, which must reach the same decisions.
 
     Raises:
@@ -194,52 +235,47 @@ def run_segments(
         KeyboardInterrupt: After Ctrl-C. With ``save``, the batches in flight finish and a checkpoint is saved first.
         SystemExit: After SIGTERM with ``save``, likewise.
     """
-    position = resumed_at = 0 if state is None else int(state["samples"])
-    segment = Segment(state, until=None)
+    plan = segment.plan
+    position = segment.resumed_at = 0 if segment.state is None else int(segment.state["samples"])
     unsaved = ""
     sends: Counter[str] = Counter()
     may_lose_state = getattr(plan.method, "_may_lose_state", False)
 
-    def on_signal() -> None:
-        segment.stopped = True
-
-    with DeferredSignals(on_signal, active=save is not None) as signals:
-        saver = Saver(save, state, group)
+    with DeferredSignals(segment.stop, active=save is not None) as signals:
+        saver = Saver(save, segment.state, group)
+        segment.is_saved = saver.is_active
+        segment.attempts = saver.attempts
         while True:
             segment.until = (position // save_every + 1) * save_every if save_every else None
-            segment.is_saved = saver.is_active
-            segment.attempts = saver.attempts
-            segment.resumed_at = resumed_at
-            if signals.received:
-                segment.stopped = True
-            if may_lose_state and state is not None:
+            if may_lose_state and segment.state is not None:
                 may_lose_state = False
                 warn(
                     f"{plan.method} continues from a checkpoint, so the local variables of its threads are reset. If "
                     "they hold state, such as a counter, keep it in tensors that you create before the threads start."
                 )
-            run, evaluator = run_segment(segment)
+            evaluator = run_segment(segment)
+            run = evaluator.run
             sends.update(attempted=sum(run.transport.attempted), sent=sum(run.transport.sent))
             evaluator.on_evaluation = plan.on_evaluation
-            segment.state = state = None
+            segment.state = None
             segment.points = [asdict(point) for point in evaluator.points]
             for program in run.trace.programs:
                 program.body = _noop  # the original closure keeps views and their weights alive
                 program.warm_up = None
-            get_state = partial(collect_state, plan, engine, run, evaluator, segment)
             if saver.is_active and (diverged := group.share(describe_diverged_weights(run))):
                 raise Diverged(
                     f"Training diverged: {diverged} at the end of the first {run.samples:,} samples, so they were "
                     f"not saved. {DIVERGENCE_ADVICE}"
                 ) from segment.error
-            health = check_health(plan, run, evaluator, segment.non_finite, group)
+            health = check_health(plan, evaluator, segment.non_finite, group)
+            get_state: Callable[..., dict[str, Any]] = partial(segment.collect_state, evaluator, health)
             if not saver.is_active:
                 break
 
             has_warned = bool(unsaved)
             lazy_state = LazyState(get_state, partial(get_frozen_parameters, plan.model), plan.frozen_digests)
-            state, unsaved = saver.save(lazy_state, evaluator, health, has_failed=segment.error is not None)
-            del lazy_state, state["model"]  # The next segment does not need the memory of either.
+            segment.state, unsaved = saver.save(lazy_state, evaluator, health, has_failed=segment.error is not None)
+            del lazy_state, segment.state["model"]  # The next segment does not need the memory of either.
             signals.message = unsaved or f"Checkpoint saved after {run.samples:,} samples in {saver.path}"
 
             position, is_last = _decide_next(run, segment, signals, group)
@@ -251,20 +287,21 @@ def run_segments(
             if is_last:
                 break
 
-            segment = Segment(
-                state, None, trace=run.trace, watched=evaluator.watched, unscored=evaluator.unscored, log=segment.log
-            )
+            segment.trace = run.trace
+            segment.watched = evaluator.watched
+            segment.unscored = evaluator.unscored
             size = sum(run.memory.sizes().values())
             del run, evaluator, get_state
             if size > COLLECT_ABOVE_BYTES:
                 gc.collect()  # runs contain reference cycles
 
-    del state
-    on_gpu = is_gpu(plan.devices[0])
-    result = evaluator.result(plan.method, settings)
+    segment.state = None
+    result = evaluator.result(settings)
     result.unsaved = unsaved
-    # On GPUs, copy the state now, so that keeping the result does not keep the run's GPU memory allocated.
-    get_state = partial(get_checked_state, partial(dict, get_state(result.model)) if on_gpu else get_state, health)
+    if health.defect:
+        get_state = partial(refuse_to_save, health.defect)
+    elif is_gpu(plan.devices[0]):  # Copy the state now, so that keeping the result does not keep GPU memory allocated.
+        get_state = partial(dict, get_state(result.model))
     result.state = LazyState(get_state, defer_frozen_weights(plan, result.model))
     warn_about_skipped_sends(**sends)
     if any(health) and not saver.has_reported_health:
@@ -291,35 +328,3 @@ def _decide_next(run: Run, segment: Segment, signals: DeferredSignals, group: Gr
 
 def _noop() -> None:
     pass
-
-
-def collect_state(
-    plan: Plan, engine: str, run: Run, evaluator: Evaluator, segment: Segment, model: nn.Module | None = None
-) -> dict[str, Any]:
-    """Return the checkpoint of a paused or finished run, as plain Python values and tensors, for `LazyState`.
-
-    ``model`` is the averaged model, if it has been built already.
-    """
-    memory = save_buffers(run)
-    # Another rank may omit a frozen parameter that has changed on this one.
-    omitted = [is_omitted or bool(segment.ranks) for is_omitted in find_omitted(run, memory)]
-    get_model = evaluator.build_averaged_model if model is None else lambda: model
-    return {
-        "what": {**serialize_plan(plan), "engine": engine},
-        "samples": run.samples,
-        "seconds": segment.seconds,
-        "memory": memory,
-        "model_states": run.model_states.save(),
-        "frozen": omitted,
-        "model": describe_model(run, get_model, memory, omitted) if evaluator.complete else "only the leader has it",
-        "workers": [random_state(run.random(worker)) for worker in range(run.workers)],
-        "streams": segment.rng_states,
-        "trace": run.trace.save(),
-        "points": segment.points,
-        "lost": dict(run.failures),
-        "ranks": segment.ranks,
-        "stopped_early": evaluator.has_stopped_early,
-        "attempts": segment.attempts,
-        "resumed_at": segment.resumed_at,
-        "drift": None if evaluator.drift_meter is None else evaluator.drift_meter.state,
-    }

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ...runtime.run import Run
 from ..results.evaluate import Evaluator
 
 
 class Watch:
     """A handle for monitoring a training run in progress and stopping it early."""
 
-    def __init__(self, run: Run, evaluator: Evaluator) -> None:
-        self._run = run
+    def __init__(self, evaluator: Evaluator) -> None:
+        self._run = evaluator.run
         self._evaluator = evaluator
 
     @property

@@ -12,7 +12,6 @@ import pickle
 import signal
 import threading
 import traceback
-import warnings
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -39,7 +38,7 @@ from ...runtime.run import Diverged
 from ...runtime.scheduling.clocks import RealClock
 from ...runtime.scheduling.threads import ProgramError, Stop
 from ...weights.memory import SharedMemory
-from ..checkpoint.device_rng import DeviceRNGStates, get_device_rng_states, set_device_rng_states
+from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..config.plan import Plan
 from .assembly import Assembly
 
@@ -56,9 +55,7 @@ class WorkerConfig:
         blocks: The shared memory that holds the run's state, as one uint8 tensor per device.
         folder: Temporary directory for the lock file and the process group's store.
         until: Total sample count at which to pause for a checkpoint, or None to use up the budget.
-        torch_rng_state: The PyTorch RNG state to resume from, or None in a new run.
-        library_rng_states: The same for Python and NumPy.
-        device_rng_states: The same for the worker's GPUs.
+        rng_states: The `Finished.rng_states` of all workers that have trained before.
         peer_rng_state: The state of the RNG that selects this worker's peers.
         pause_state: The shared memory through which all clocks of the run pause together.
         trace_counts: The result of `Trace.save` before this segment.
@@ -74,9 +71,7 @@ class WorkerConfig:
     blocks: dict[str, Tensor]
     folder: Path
     until: int | None
-    torch_rng_state: bytes | None
-    library_rng_states: list[Any] | None
-    device_rng_states: DeviceRNGStates | None
+    rng_states: dict[str, Any]
     peer_rng_state: tuple[Any, ...]
     pause_state: Tensor
     trace_counts: list[Any]
@@ -102,25 +97,20 @@ class Finished:
 
     Attributes:
         seconds: The clock time at which the worker's last thread ended.
-        traces: Each thread's exported trace, keyed by thread index.
-        torch_rng_state: The final PyTorch RNG state. Unlike a tensor, bytes can be received after the sender exits.
-        library_rng_states: The same for Python and NumPy.
-        device_rng_states: The same for the worker's GPUs.
+        threads: Each thread's exported trace and `Program.cpu_seconds`, keyed by thread index.
+        rng_states: The final RNG states of PyTorch, Python, NumPy and the worker's GPUs, under the keys that
+            checkpoints store. Unlike tensors, these plain values can be received after the sender exits.
         peer_rng_state: The final state of the RNG that selects the worker's peers.
         warnings: Messages for the parent to issue as warnings.
         model_states: The result of `ModelStates.save`, packed.
-        cpu_seconds: `Program.cpu_seconds` of each thread in ``traces``.
     """
 
     seconds: float
-    traces: dict[int, Any]
+    threads: dict[int, tuple[Any, float]]
     warnings: list[str]
-    torch_rng_state: bytes
-    library_rng_states: list[Any]
-    device_rng_states: DeviceRNGStates
+    rng_states: dict[str, Any]
     peer_rng_state: tuple[Any, ...]
     model_states: bytes
-    cpu_seconds: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -195,11 +185,11 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection, state_pipe: Conne
     programs = [program for program in assembly.programs() if program.worker % run.workers == rank]
     run.model_states.device = config.device
     run.model_states.load(unpack(config.model_states))
-    if config.torch_rng_state is not None:
-        clock.rng_state = torch.frombuffer(bytearray(config.torch_rng_state), dtype=torch.uint8)
-    set_library_rng_states(config.library_rng_states)
     devices = plan.devices if run.workers == 1 else [config.device]  # a model in blocks spans all devices
-    set_device_rng_states(devices, config.device_rng_states, run.samples)
+    if torch_state := config.rng_states.get(str(rank)):
+        clock.rng_state = torch.tensor(torch_state, dtype=torch.uint8)
+    set_library_rng_states(config.rng_states.get(f"libraries {rank}"))
+    set_device_rng_states(devices, config.rng_states.get(f"devices {rank}"), run.samples)
     run.random(rank).setstate(config.peer_rng_state)
 
     def on_tick() -> None:
@@ -229,19 +219,18 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection, state_pipe: Conne
     threading.Thread(target=_serve_states, args=[weakref.ref(run), config.device, state_pipe], daemon=True).start()
     clock.run(programs, on_tick)
 
-    with warnings.catch_warnings(record=True) as caught:
-        assembly.warn_about_replaced_state()
-    assert clock.rng_state is not None
+    assembly.warn_about_replaced_state()
     return Finished(
         seconds=clock.ended,
-        warnings=[*messages, *(str(warning.message) for warning in caught)],
-        traces={program.index: run.trace.export(program.index) for program in programs},
-        torch_rng_state=clock.rng_state.numpy().tobytes(),
-        library_rng_states=get_library_rng_states(),
-        device_rng_states=get_device_rng_states(devices),
+        warnings=list(messages),
+        threads={program.index: (run.trace.export(program.index), program.cpu_seconds) for program in programs},
+        rng_states={
+            str(rank): clock.rng_state.tolist(),
+            f"libraries {rank}": get_library_rng_states(),
+            f"devices {rank}": get_device_rng_states(devices),
+        },
         peer_rng_state=run.random(rank).getstate(),
         model_states=pack(run.model_states.save()),
-        cpu_seconds=tuple(program.cpu_seconds for program in programs),
     )
 
 

@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 
 from torch import Tensor
 
-from ...errors import Diverged, SetupError, WorkerLost, warn
+from ...errors import WorkerLost, warn
 from ...host.children import is_running
 from ...host.packing import pack, unpack
 from ...host.process_state import get_worker_environment
@@ -61,7 +61,7 @@ class WorkerPool:
         self._is_restart = False  # Whether the workers have started before, which rules out a mistake in the script.
 
     def start_processes(
-        self, context: Any, payload: SharedPayload, blocks: dict[str, Tensor], segment: Segment, is_watched: bool
+        self, context: Any, payload: SharedPayload, blocks: dict[str, Tensor], segment: Segment
     ) -> None:
         """Start a process for every worker that has not failed earlier in the run.
 
@@ -70,35 +70,32 @@ class WorkerPool:
             payload: The pickled `Plan`.
             blocks: The shared memory that holds the run's state, as one uint8 tensor per device.
             segment: The RNG states to resume from and the sample count to stop at.
-            is_watched: Whether workers report their staleness during training.
         """
+        run = self._run
         self._is_restart = segment.trace is not None
         pause_state = make_pause_state()
-        assert isinstance(self._run.clock, RealClock)
-        self._run.clock.share_pauses(pause_state)
-        for rank in range(self._run.workers):
-            if rank in self._run.failures:
+        assert isinstance(run.clock, RealClock)
+        run.clock.share_pauses(pause_state)
+        for rank in range(run.workers):
+            if rank in run.failures:
                 continue
-            rng_state = segment.rng_states.get(str(rank))
-            seed = self._run.seed * 1_000_003 + rank
-            if rng_state is None:  # A worker that was lost must not repeat its draws from the start of the run.
-                seed += self._run.samples * self._run.workers
+            seed = run.seed * 1_000_003 + rank
+            if str(rank) not in segment.rng_states:  # A worker that was lost must not repeat its first draws.
+                seed += run.samples * run.workers
             config = worker.WorkerConfig(
                 rank=rank,
-                device=self._run.device(rank),
+                device=run.device(rank),
                 seed=seed,
                 payload=payload,
                 blocks=blocks,
                 folder=self._folder,
                 until=segment.until,
-                torch_rng_state=None if rng_state is None else bytes(rng_state),
-                library_rng_states=segment.rng_states.get(f"libraries {rank}"),
-                device_rng_states=segment.rng_states.get(f"devices {rank}"),
-                peer_rng_state=self._run.random(rank).getstate(),
+                rng_states=segment.rng_states,
+                peer_rng_state=run.random(rank).getstate(),
                 pause_state=pause_state,
-                trace_counts=self._run.trace.save(),
-                model_states=pack(self._run.model_states.save(rank)),
-                is_watched=is_watched,
+                trace_counts=run.trace.save(),
+                model_states=pack(run.model_states.save(rank)),
+                is_watched=segment.watch is not None,
                 is_saved=segment.is_saved,
             )
             parent_pipe, child_pipe = context.Pipe()
@@ -194,7 +191,7 @@ class WorkerPool:
         for rank in sorted(self.active):
             # The pipe of a dead worker stays open if the worker has forked a process, which inherits it.
             if self._has_exited(rank) and not self._pipes[rank].poll():
-                self._mark_lost(rank, _describe_exit(self._processes[rank].exitcode))
+                self._mark_exited(rank)
 
     def _has_exited(self, rank: int) -> bool:
         process = self._processes[rank]
@@ -208,7 +205,7 @@ class WorkerPool:
         except (EOFError, OSError):
             with START_LOCK:
                 self._processes[rank].join(EXIT_TIMEOUT)
-            self._mark_lost(rank, _describe_exit(self._processes[rank].exitcode))
+            self._mark_exited(rank)
             return
 
         if isinstance(message, worker.Ready):
@@ -224,18 +221,15 @@ class WorkerPool:
     def _on_finished(self, rank: int, report: worker.Finished) -> None:
         run = self._run
         self.active.discard(rank)
-        for thread_index, trace in report.traces.items():
-            run.trace.absorb(thread_index, trace)
-        for thread_index, seconds in zip(report.traces, report.cpu_seconds):
-            run.trace.programs[thread_index].cpu_seconds = seconds
+        for index, (trace, cpu_seconds) in report.threads.items():
+            run.trace.absorb(index, trace)
+            run.trace.programs[index].cpu_seconds = cpu_seconds
         for warning in report.warnings:
             warn(warning)
         run.model_states.load(unpack(report.model_states))
         run.clock.ended = max(run.clock.ended, report.seconds)
         run.random(rank).setstate(report.peer_rng_state)
-        self.rng_states[str(rank)] = list(report.torch_rng_state)
-        self.rng_states[f"libraries {rank}"] = report.library_rng_states
-        self.rng_states[f"devices {rank}"] = report.device_rng_states
+        self.rng_states |= report.rng_states
 
     def _on_failed(self, rank: int, report: worker.Failed) -> NoReturn:
         """Raise a worker's exception in the parent, or `WorkerLost` if a dead peer made its collective fail."""
@@ -246,15 +240,18 @@ class WorkerPool:
                     with START_LOCK:
                         exit_code = self._processes[peer].exitcode
                     if exit_code:  # a worker that reports its outcome, even an exception, exits with 0
-                        self._mark_lost(peer, _describe_exit(exit_code))
+                        self._mark_exited(peer)
                 time.sleep(0.02)
 
         cause = report.cause
-        if isinstance(cause, (Diverged, SetupError)):
-            raise cause
         if cause is None:
             cause = RuntimeError(f"Traceback of the worker process:\n{report.traceback}")
         raise ProgramError(report.message) from cause
+
+    def _mark_exited(self, rank: int) -> None:
+        code = self._processes[rank].exitcode
+        reason = f"was killed by signal {-code}" if code and code < 0 else f"exited unexpectedly (exit code {code})"
+        self._mark_lost(rank, reason)
 
     def _mark_lost(self, rank: int, reason: str) -> None:
         """Remove a dead worker from the run, and raise `WorkerLost` if training cannot continue without it."""
@@ -304,9 +301,3 @@ class WorkerPool:
         """Return the clock time of the latest heartbeat from any thread of a worker."""
         run = self._run
         return max(run.heartbeats[p.index] for p in run.trace.programs if p.worker % run.workers == rank)
-
-
-def _describe_exit(exit_code: int | None) -> str:
-    if exit_code is not None and exit_code < 0:
-        return f"was killed by signal {-exit_code}"
-    return f"exited unexpectedly (exit code {exit_code})"

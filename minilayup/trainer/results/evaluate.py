@@ -20,7 +20,6 @@ weights and far smaller activations gets larger batches. That requires test data
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -34,7 +33,6 @@ from torch import Tensor, nn
 from ...errors import DIVERGENCE_ADVICE, Diverged, is_bool
 from ...host.process_state import preserve_global_state
 from ...runtime.gpu.streams import get_free_memory, is_gpu, release_gpu_memory, synchronize
-from ...runtime.method import Method
 from ...runtime.run import Run
 from ...runtime.scheduling.budget import Batch, find_next_evaluation
 from ...runtime.view import View
@@ -55,13 +53,10 @@ class Evaluator:
 
     Args:
         run: The run to evaluate.
-        every: When to evaluate, as in `Plan.every`.
-        on_the_fly: Unused. Every evaluation takes place as soon as it is due.
 
     Attributes:
         points: The evaluations so far.
         on_evaluation: Callback for each point and its averaged model, or None. Returning True stops the run.
-        keep: Receiver of each snapshot. Defaults to `evaluate`. Any other function gets a copy of the weights.
         unscored: The first error raised while scoring, or an empty string.
         watched: The `loss_totals` at the last call of `Watch.loss`.
         complete: Whether this process holds the whole state of the run. In a multi-node run only one rank does, and
@@ -71,16 +66,14 @@ class Evaluator:
         is_interrupted: Function that returns whether training must stop after the current evaluation.
     """
 
-    def __init__(self, run: Run, every: int | list[int], on_the_fly: bool = True) -> None:
+    complete = True
+
+    def __init__(self, run: Run) -> None:
         self.run = run
-        self.every = every
-        self.on_the_fly = on_the_fly
         self.points: list[Point] = []
         self.on_evaluation: EvaluationCallback | None = None
-        self.keep: Callable[[Snapshot], None] = self.evaluate
         self.unscored = ""
         self.watched = (0.0, 0)
-        self.complete = True
         self.has_stopped_early = False
         self.drift_meter: DriftMeter | None = None
         self.is_interrupted: Callable[[], bool] = bool
@@ -105,7 +98,7 @@ class Evaluator:
         self._losses[index] += loss
         self._batches[index] += 1
         if not math.isfinite(loss):
-            raise Diverged(_describe_divergence(view, batch, loss, self.run.plan.traits.initial_magnitudes))
+            raise Diverged(_describe_divergence(self.run, view, batch, loss))
 
     def loss_totals(self) -> tuple[float, int]:
         """Return the sum of the training losses so far and the number of batches in that sum."""
@@ -123,11 +116,11 @@ class Evaluator:
 
     def start_interval(self, samples: int) -> None:
         """Make the next evaluation due at the first scheduled sample count above ``samples``."""
-        self._due[0] = find_next_evaluation(self.every, samples)
+        self._due[0] = find_next_evaluation(self.run.plan.every, samples)
 
     @property
     def _next_due(self) -> int:
-        return self._due[0] or find_next_evaluation(self.every, 0)
+        return self._due[0] or find_next_evaluation(self.run.plan.every, 0)
 
     def _is_ending(self, samples: int) -> bool:
         """Return whether only the batches in flight remain, which the last evaluation should include."""
@@ -152,22 +145,21 @@ class Evaluator:
             synchronize(self.run.devices)
             self.run.clock.count_paused_time()
         if self.is_due:
-            self.take_snapshot()
+            self.evaluate_now()
         if isinstance(self.run.memory, SharedMemory):  # Worker processes cannot use the memory in this one's cache.
             release_gpu_memory(self.run.devices)
         self.run.clock.resume()
 
-    def take_snapshot(self) -> None:
-        """Pass the replicas' current weights to `keep`, and start the next evaluation interval."""
-        snapshot = self._snapshot()
+    def evaluate_now(self) -> None:
+        """Evaluate the replicas' current weights, and start the next evaluation interval."""
+        snapshot = self.take_snapshot(ends_interval=True)
         self.start_interval(snapshot.samples)
-        self.keep(snapshot if self.keep == self.evaluate else copy.deepcopy(snapshot))
+        self.evaluate(snapshot)
         if self.on_evaluation is not None:
             self._trim_heap()
 
     def evaluate(self, snapshot: Snapshot) -> None:
         """Score a snapshot, add it to `points`, and stop the run if the target or the callback says so."""
-        budget = self.run.budget
         is_last = self._is_ending(snapshot.samples)
         self._last_checksum = _checksum(snapshot) if is_last else None
 
@@ -179,7 +171,7 @@ class Evaluator:
         if not is_last:  # The weights may still change in a final synchronization, so result() reports that point.
             self._report(point, model)
         if self.is_interrupted():
-            budget.close()
+            self.run.budget.close()
         if self.run.plan.traits.collects_features:
             self._discard_features(snapshot)
         synchronize(self.run.devices)  # Finish reading before training resumes.
@@ -191,10 +183,7 @@ class Evaluator:
 
     def build_averaged_model(self) -> nn.Module:
         """Return the averaged model of a paused or finished run, without an evaluation."""
-        totals = tuple(self._before)
-        snapshot = self._snapshot()
-        self._before[0], self._before[1] = totals
-        return self._average(snapshot)[0]
+        return self._average(self.take_snapshot())[0]
 
     def copy_replica(self, replica: Replica) -> nn.Module:
         """Return a model with a copy of one replica's weights and buffers, on the device of the evaluations."""
@@ -209,18 +198,19 @@ class Evaluator:
             for buffer, initial in zip(replica.buffers(), non_trainable_tensors(self.run.model), strict=True)
         ]
 
-    def result(self, method: Method, settings: dict[str, Any]) -> Result:
+    def result(self, settings: dict[str, Any]) -> Result:
         """Evaluate the final weights and build the run's `Result`.
 
         Raises:
             Diverged: If a replica has non-finite weights.
         """
         run = self.run
+        method = run.plan.method
         transport = run.transport
         for replica in self._local_replicas():
-            if names := find_non_finite_layers(replica.layers, run.plan.traits.initial_magnitudes):
+            if name := find_non_finite_layer(run, replica.layers):
                 raise Diverged(
-                    f"The weights of layer '{names[0]}' are not finite at the end of training. {DIVERGENCE_ADVICE}"
+                    f"The weights of layer '{name}' are not finite at the end of training. {DIVERGENCE_ADVICE}"
                 )
         final = self._finish_evaluations()
         self._trim_heap()
@@ -254,10 +244,7 @@ class Evaluator:
 
     def _finish_evaluations(self) -> Snapshot:
         """Evaluate the final weights into `points`, and return the final snapshot."""
-        # Restore the loss totals: a resumed run must behave as if it had not been evaluated here.
-        totals = tuple(self._before)
-        final = self._snapshot()
-        self._before[0], self._before[1] = totals
+        final = self.take_snapshot()  # A resumed run must behave as if it had not been evaluated here.
         final.seconds = self.run.clock.ended
 
         previous = self.points[-1]
@@ -304,18 +291,18 @@ class Evaluator:
     def _has_reached_target(self, point: Any) -> bool:
         """Return whether the run has a target score and the evaluation meets it."""
         target = self.run.budget.target
-        if target is None:
-            return False
-        return is_target_met(point.score, target, bool(self.run.task.accuracy))
+        return target is not None and is_target_met(point.score, target, bool(self.run.task.accuracy))
 
-    def _snapshot(self) -> Snapshot:
+    def take_snapshot(self, ends_interval: bool = False) -> Snapshot:
+        """Return the local replicas. With ``ends_interval``, later snapshots leave out the training losses so far."""
         run = self.run
         replicas = self._local_replicas()
 
         loss_sum, batches = self.loss_totals()
         loss = self.get_recent_loss(loss_sum, batches)
-        self._before[0] = loss_sum
-        self._before[1] = float(batches)
+        if ends_interval:
+            self._before[0] = loss_sum
+            self._before[1] = float(batches)
 
         synchronize(run.devices)  # Counted updates may still be queued on the GPU.
         return Snapshot(
@@ -478,10 +465,10 @@ def _checksum(snapshot: Snapshot) -> object:
     return layers, buffers, snapshot.weights
 
 
-def _describe_divergence(view: View, batch: Batch, loss: float, initial_magnitudes: dict[str, float]) -> str:
+def _describe_divergence(run: Run, view: View, batch: Batch, loss: float) -> str:
     """Build the error message for a non-finite loss: where it occurred and what to try."""
-    if names := find_non_finite_layers(view.layers, initial_magnitudes):
-        advice = f"The first layer with non-finite weights is '{names[0]}'. {DIVERGENCE_ADVICE}"
+    if name := find_non_finite_layer(run, view.layers):
+        advice = f"The first layer with non-finite weights is '{name}'. {DIVERGENCE_ADVICE}"
     else:
         largest = max(float(layer.flat.abs().max()) for layer in view.layers)
         advice = (
@@ -492,15 +479,15 @@ def _describe_divergence(view: View, batch: Batch, loss: float, initial_magnitud
     return f"Training diverged: the loss is {loss} at {location}. {advice}"
 
 
-def find_non_finite_layers(layers: list[Layer], initial_magnitudes: dict[str, float]) -> list[str]:
-    """Return the names of the layers with NaN or infinite weights, unless the parameter had such values initially."""
+def find_non_finite_layer(run: Run, layers: list[Layer]) -> str:
+    """Name the first layer with NaN or infinite weights that it did not have initially, or return an empty string."""
 
     def is_non_finite(name: str, tensor: Tensor) -> bool:
-        initial = initial_magnitudes.get(name, 0.0)
+        initial = run.plan.traits.initial_magnitudes.get(name, 0.0)
         if math.isfinite(initial):
             return not tensor.isfinite().all()
         return math.isinf(initial) and bool(tensor.isnan().any())
 
     # The sum needs no extra memory, so test it first. It can also overflow, so confirm element by element.
     suspects = [layer for layer in layers if not layer.flat.sum().isfinite()]
-    return [layer.name for layer in suspects if any(map(is_non_finite, layer.names, layer.tensors))]
+    return next((layer.name for layer in suspects if any(map(is_non_finite, layer.names, layer.tensors))), "")

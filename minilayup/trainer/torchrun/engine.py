@@ -8,17 +8,11 @@ without it, and synchronous methods stop with an error.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
 
 from ...errors import ArgumentError, DataError, number
-from ..config.plan import Plan
-from ..engines.segments import run_segments
-from ..engines.watch import Watch
-from ..results.result import Result
 
 
 @dataclass(frozen=True)
@@ -67,44 +61,3 @@ def report_startup_errors() -> Iterator[None]:
 
             announce_error(error)
         raise
-
-
-def run_on_hosts(
-    plan: Plan,
-    engine: Torchrun,
-    settings: dict[str, Any],
-    save: Path | None,
-    save_every: int | None,
-    state: dict[str, Any] | None,
-    progress: bool,
-    watch: Callable[[Watch], None] | None,
-) -> Result:
-    """Train this rank's worker and return the result of the whole run. Every rank must call this function.
-
-    Args:
-        plan: The validated training configuration.
-        engine: The engine with its timeouts.
-        settings: Settings to record in the result.
-        save: Checkpoint path, or None. Only the leader writes to it.
-        save_every: Samples between checkpoints, or None to save only at the end.
-        state: Checkpoint contents to resume from, or None.
-        progress: Whether rank 0 shows a progress bar.
-        watch: Callback that is called periodically during training, or None.
-
-    Raises:
-        ArgumentError: If the method does not support this engine or the ranks have different arguments.
-        WorkerLost: If a rank fails to join, or is lost and the method cannot continue without it.
-    """
-    from .rank import start_rank  # Deferred because it loads ZeroMQ.
-
-    with start_rank(
-        plan,
-        start_timeout=engine.start,
-        silence=engine.silence,
-        patience=engine.patience,
-        progress=progress,
-        watch=watch,
-        save_every=save_every,
-        state=state,
-    ) as runner:
-        return run_segments(runner.plan, repr(engine), settings, runner.run_segment, save, save_every, state, runner)

@@ -51,8 +51,6 @@ class RankEvaluator(Evaluator):
 
     Args:
         run: This rank's run, which has a `RankClock` and a `MeshTransport`.
-        every: When to evaluate, as in `Plan.every`.
-        on_the_fly: Unused.
         mesh: This rank's connections.
 
     Attributes:
@@ -60,8 +58,8 @@ class RankEvaluator(Evaluator):
         can_pause_anywhere: Whether a peer's request halts the worker at once, rather than after its batch.
     """
 
-    def __init__(self, run: Run, every: int | list[int], on_the_fly: bool, mesh: Mesh) -> None:
-        super().__init__(run, every, on_the_fly)
+    def __init__(self, run: Run, mesh: Mesh) -> None:
+        super().__init__(run)
         self.check_peers: Callable[[], None] = lambda: None
         self.can_pause_anywhere = False
         self._mesh = mesh
@@ -148,7 +146,7 @@ class RankEvaluator(Evaluator):
     def _evaluate_together(self, samples: int, updates: int, seconds: float) -> None:
         """Send this rank's replica to the leader, and adopt the resulting point and any decision to stop."""
         counted_batches = self._before[1]
-        snapshot = replace(self._snapshot(), samples=samples, updates=updates, seconds=seconds)
+        snapshot = replace(self.take_snapshot(ends_interval=True), samples=samples, updates=updates, seconds=seconds)
         report = {"snapshot": vars(snapshot), "batches": self._before[1] - counted_batches}
 
         known_points = len(self.points)
@@ -187,12 +185,11 @@ class RankEvaluator(Evaluator):
 
 
 def combine_snapshots(parts: list[Snapshot]) -> Snapshot:
-    """Combine snapshots that several ranks took at about the same time into one snapshot of all their replicas."""
-    return Snapshot(
+    """Combine the snapshots of several ranks into one of all their replicas, with the first one's time and loss."""
+    return replace(
+        parts[0],
         samples=max(part.samples for part in parts),
         updates=max(part.updates for part in parts),
-        seconds=max(part.seconds for part in parts),
-        loss=sum(part.loss for part in parts) / len(parts),
         layers=[layers for part in parts for layers in part.layers],
         buffers=[buffers for part in parts for buffers in part.buffers],
         weights=[weights for part in parts for weights in part.weights],

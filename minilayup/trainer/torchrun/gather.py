@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from dataclasses import asdict, fields
+from collections.abc import Callable
+from dataclasses import asdict, replace
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from ...errors import Diverged
-from ...runtime.method import Method
-from ...runtime.network.mesh import Mesh
-from ...runtime.run import Run
 from ...weights.copying import copy_model, has_same_values
 from ...weights.memory import is_compatible
 from ...weights.replica import Replica, trainable
@@ -30,39 +27,9 @@ class DistributedEvaluator(RankEvaluator):
         gather: Collective that sends the state of all ranks to the leader again.
     """
 
-    def __init__(self, run: Run, every: int | list[int], on_the_fly: bool, mesh: Mesh) -> None:
-        super().__init__(run, every, on_the_fly, mesh)
-        # True only on the leader, once all ranks have reported. A rank that replaces a lost leader has no reports.
-        self.complete = False
-        self.gather: Callable[[], None] = lambda: None
-
-    def _run_on_leader(self, function: Callable[[Collection[Any]], Any], report: Any) -> Any:
-        """Call a function on the rank that has gathered the state of all ranks, and return its result on every rank.
-
-        If that rank is lost, its successor gathers the state again and calls the function.
-
-        Args:
-            function: Function from the reports of the other ranks to plain values and tensors.
-            report: This rank's report.
-
-        Raises:
-            Diverged: On every rank, if the function raises it.
-        """
-
-        def decide(reports: dict[int, Any]) -> dict[str, Any]:
-            if not self.complete:
-                return {}
-            del reports[self._mesh.rank]
-            try:
-                return {"result": function(reports.values())}
-            except Diverged as error:
-                return {"diverged": str(error)}
-
-        while not (decision := self._mesh.agree(report, decide)):
-            self.gather()
-        if "diverged" in decision:
-            raise Diverged(decision["diverged"])
-        return decision["result"]
+    # True only on the leader, once all ranks have reported. A rank that replaces a lost leader has no reports.
+    complete = False
+    gather: Callable[[], None]
 
     def make_report(self) -> dict[str, Any]:
         """Return the local replica and counters for the leader rank. No message may be in flight."""
@@ -91,30 +58,39 @@ class DistributedEvaluator(RankEvaluator):
                 counter[slot] += value
         run.collectives.bytes[rank] = report["collective_bytes"]
 
-    def result(self, method: Method, settings: dict[str, Any]) -> Result:
+    def result(self, settings: dict[str, Any]) -> Result:
         """Compute the result on the leader rank and return it on all. Only the leader's trace covers all ranks.
 
+        If the leader is lost, its successor gathers the state again and computes the result.
+
         Raises:
-            Diverged: If a replica has non-finite weights.
+            Diverged: On every rank, if a replica has non-finite weights.
         """
         compute_result = super().result
-        leader_result: Result | None = None
+        result: Result | None = None
 
-        def evaluate_on_leader(reports: Collection[Any]) -> dict[str, Any]:
-            nonlocal leader_result
-            for report in reports:
+        def evaluate_on_leader(reports: dict[int, Any]) -> dict[str, Any]:
+            nonlocal result
+            if not self.complete:
+                return {}
+            del reports[self._mesh.rank]
+            for report in reports.values():
                 for program, exported in report["traces"].items():
                     self.run.trace.absorb(program, exported)
-            leader_result = compute_result(method, settings)
-            leader_result.overflows += sum(report["overflows"] for report in reports)
-            return self._encode_result(leader_result)
+            try:
+                result = compute_result(settings)
+            except Diverged as error:
+                return {"diverged": str(error)}
+            result.overflows += sum(report["overflows"] for report in reports.values())
+            return self._encode_result(result)
 
-        message = self._run_on_leader(evaluate_on_leader, None if self.is_leader else self._make_final_report())
-        rank_settings = {**settings, "rank": self._mesh.rank, "leader": message["leader"]}
-        if leader_result is None:
-            return self._decode_result(message, rank_settings)
-        leader_result.settings = rank_settings
-        return leader_result
+        final_report = None if self.is_leader else self._make_final_report()
+        while not (message := self._mesh.agree(final_report, evaluate_on_leader)):
+            self.gather()
+        if "diverged" in message:
+            raise Diverged(message["diverged"])
+        settings = {**settings, "rank": self._mesh.rank, "leader": message["leader"]}
+        return self._decode_result(message, settings) if result is None else replace(result, settings=settings)
 
     def _make_final_report(self) -> dict[str, Any]:
         """Return this rank's trace and overflow count. They span all checkpoints, so they are sent only once."""
@@ -127,8 +103,7 @@ class DistributedEvaluator(RankEvaluator):
         return {"traces": traces, "overflows": loss_scale.overflows if loss_scale else 0}
 
     def _encode_result(self, result: Result) -> dict[str, Any]:
-        names = [field.name for field in fields(Result) if field.name not in LOCAL_RESULT_FIELDS]
-        values = {name: getattr(result, name) for name in names}
+        values = {name: value for name, value in vars(result).items() if name not in LOCAL_RESULT_FIELDS}
         values["points"] = [asdict(point) for point in result.points]
         initial = self.run.model_states.initial.parts
         weights = {  # A buffer with another shape is a part of the model state.
@@ -141,16 +116,14 @@ class DistributedEvaluator(RankEvaluator):
 
     def _decode_result(self, message: dict[str, Any], settings: dict[str, Any]) -> Result:
         values = message["values"]
-        self.points = [Point(**point) for point in values.pop("points")]
+        values["points"] = [Point(**point) for point in values["points"]]
         model = copy_model(self.run.model)
         for name, weight in (*model.named_parameters(), *model.named_buffers()):
             if name in message["weights"]:
                 weight.data.copy_(message["weights"][name])
         self.run.model_states.load(message["model_states"])
         self.run.model_states.apply_to(model)
-        return Result(
-            **values, points=self.points, settings=settings, model=separate_weights(model), trace=self.run.trace
-        )
+        return Result(**values, settings=settings, model=separate_weights(model), trace=self.run.trace)
 
     def _list_counters(self) -> list[Any]:
         """Return the message and training-loss counters that the leader rank sums over all ranks."""

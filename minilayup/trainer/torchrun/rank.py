@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import struct
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from typing import Any
 
-from ...errors import DataError, SetupError, WorkerLost
+from ...errors import WorkerLost
 from ...host.process_state import get_library_rng_states, seeded, set_library_rng_states
 from ...host.spawning import suggest_nccl_fix
-from ...runtime.network.handshake import announce_error, synchronize_ranks
+from ...runtime.network.handshake import synchronize_ranks
 from ...runtime.network.mesh import EXIT_SECONDS, SECONDARY_FAILURE, Mesh
 from ...runtime.network.rendezvous import Deadline, Ranks, connect_ranks
 from ...runtime.network.sockets import Frame, FrameType
 from ...runtime.network.transport import MeshTransport
-from ...runtime.run import Diverged, Run
+from ...runtime.run import Run
 from ...runtime.scheduling.budget import RankBudget
 from ...runtime.scheduling.threads import Program, ProgramError
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
@@ -26,7 +26,7 @@ from ..checkpoint.group import Group
 from ..config.plan import Plan
 from ..engines.assembly import Assembly
 from ..engines.segments import Segment
-from ..engines.watch import Watch
+from .engine import Torchrun, report_startup_errors
 from .evaluation import RankClock
 from .gather import DistributedEvaluator
 from .hangs import HangDetector
@@ -44,50 +44,39 @@ COLLECTIVE_TIMEOUT = 1800.0
 
 @contextmanager
 def start_rank(
-    plan: Plan,
-    *,
-    start_timeout: float,
-    silence: float | None,
-    patience: float,
-    progress: bool,
-    watch: Callable[[Watch], None] | None,
-    save_every: int | None,
-    state: dict[str, Any] | None,
+    plan: Plan, engine: Torchrun, save_every: int | None, state: dict[str, Any] | None
 ) -> Iterator[RankRunner]:
     """Connect to the other ranks and yield this rank's runner. On exit, report any error to them and disconnect.
 
     Args:
         plan: The validated training configuration, restricted to this rank's device.
-        start_timeout: Seconds to wait for all ranks to join.
-        silence: Heartbeat timeout in seconds, or None to apply ``patience`` to a silent rank whose host is reachable.
-        patience: Seconds without a batch before this rank considers itself hung.
-        progress: Whether rank 0 shows a progress bar.
-        watch: Callback that is called periodically during training, or None.
+        engine: The engine with its timeouts.
         save_every: Samples between checkpoints, or None.
         state: Checkpoint contents to resume from, or None.
+
+    Raises:
+        ArgumentError: If the method does not support this engine or the ranks have different arguments.
+        WorkerLost: If a rank fails to join.
     """
     ranks = Ranks.from_environment()
     check_method(plan.method, ranks.ranks)
     if state is not None:
-        try:
+        with report_startup_errors():
             check_rank_state(plan.method, state, ranks.rank)
-        except DataError as error:
-            announce_error(error)
-            raise
     if plan.method.needs_processes:
         import_module("torch._dynamo")  # DDP imports it lazily, which can hold the GIL long enough to stop heartbeats.
     # Each rank draws different dropout masks, and one that rejoins does not repeat those of its first batches.
     seed = plan.seed * 1_000_003 + ranks.rank + (0 if state is None else ranks.ranks * state["samples"])
-    timeout = max(COLLECTIVE_TIMEOUT, 2 * patience)
+    timeout = max(COLLECTIVE_TIMEOUT, 2 * engine.patience)
 
-    store, mesh = connect_ranks(ranks, start_timeout, silence or UNREACHABLE_SECONDS)
+    store, mesh = connect_ranks(ranks, engine.start, engine.silence or UNREACHABLE_SECONDS)
     mesh.exit_after = EXIT_SECONDS
-    if silence is None:
-        mesh.patience = max(patience, UNREACHABLE_SECONDS)
+    if engine.silence is None:
+        mesh.patience = max(engine.patience, UNREACHABLE_SECONDS)
     try:
         settings = describe_shared_settings(plan, save_every, state)
-        synchronize_ranks(mesh, settings, plan.model, start_timeout)
-        runner = RankRunner(plan, mesh, start_timeout=start_timeout, patience=patience, progress=progress, watch=watch)
+        synchronize_ranks(mesh, settings, plan.model, engine.start)
+        runner = RankRunner(plan, engine, mesh)
         with (
             seeded(seed, plan.devices),
             ensure_process_group(plan.method, ranks, store, mesh, device=plan.devices[0], timeout=timeout),
@@ -115,39 +104,24 @@ class RankRunner(Group):
     run: Run
     evaluator: DistributedEvaluator
 
-    def __init__(
-        self,
-        plan: Plan,
-        mesh: Mesh,
-        *,
-        start_timeout: float,
-        patience: float,
-        progress: bool,
-        watch: Callable[[Watch], None] | None,
-    ) -> None:
+    def __init__(self, plan: Plan, engine: Torchrun, mesh: Mesh) -> None:
         self.plan = plan
         self.mesh = mesh
         self.rank = mesh.rank
-        self._start_timeout = start_timeout
-        self._patience = patience
-        self._show_progress = progress and mesh.rank == 0
-        self._watch = watch
+        self._engine = engine
 
         self._peer_counts = [Counts()] * mesh.ranks
         self._last_progress = b""
         self._first_failure_time: float | None = None  # Arrival of the last frame from the first lost rank.
         self._gathered_ranks = mesh.ranks  # Number of ranks in the last checkpoint.
         self._has_started = False
-        self._start_deadline = Deadline(start_timeout)
+        self._start_deadline = Deadline(engine.start)
         self._needs_all_ranks = plan.method.synchronous
         mesh.poll_failure = self._poll_failure
 
-    def run_segment(self, segment: Segment) -> tuple[Run, DistributedEvaluator]:
-        """Train until the next checkpoint or the end of the run, then gather every rank's state on the leader rank.
-
-        Returns:
-            This rank's `Run`, and the evaluator that holds its test scores.
-        """
+    def run_segment(self, segment: Segment) -> DistributedEvaluator:
+        """Train until the next checkpoint or the end of the run, then gather every rank's state on the leader rank."""
+        segment.progress = segment.progress and self.rank == 0
         self._needs_all_ranks = self.plan.method.synchronous
         self._has_started = True
         if segment.state is not None and segment.is_resumed:
@@ -184,7 +158,7 @@ class RankRunner(Group):
         self._needs_all_ranks = False  # The leader has all that it needs to save the checkpoint.
         if segment.until is not None or segment.state is not None:
             assembly.warn_about_replaced_state()
-        return self.run, self.evaluator
+        return self.evaluator
 
     def all_gather(self, value: Any) -> list[Any]:
         """Return the plain values that all live ranks pass, in rank order. A slow disk may delay one for any time."""
@@ -216,12 +190,12 @@ class RankRunner(Group):
 
         if segment.state is not None:
             segment.state = self._select_rank_state(segment.state)
-            segment.begin(run, assembly.evaluator)
+            segment.begin(assembly.evaluator)
             assembly.evaluator.start_interval(run.samples)  # In checkpoints of earlier releases, the ranks disagree.
             run.failures.clear()  # The ranks that are still lost are added below.
             run.is_lost[:] = [0] * run.workers
         else:
-            segment.attach(run, assembly.evaluator)
+            segment.attach(assembly.evaluator)
         assembly.evaluator.check_peers = self._check_peers
         run.transport.replica = run.replicas[self.rank]
 
@@ -237,7 +211,7 @@ class RankRunner(Group):
 
     def _start_clock(self, segment: Segment, clock: RankClock, programs: list[Program]) -> None:
         """Wait until the threads of all ranks have warmed up, then start measuring time."""
-        self.mesh.barrier(self._start_timeout)  # No rank may send a layer before all can receive one.
+        self.mesh.barrier(self._engine.start)  # No rank may send a layer before all can receive one.
         if segment.state is None:
             self.evaluator.evaluate_initial_weights()
         set_library_rng_states(segment.rng_states.get("libraries"))
@@ -251,23 +225,21 @@ class RankRunner(Group):
     def _train(self, segment: Segment, programs: list[Program]) -> None:
         """Run the worker's threads while the calling thread monitors them."""
         run = self.run
-        hang_detector = HangDetector(run, programs, self._patience)
+        hang_detector = HangDetector(run, programs, self._engine.patience)
 
         def on_tick() -> None:
             self._check_mesh()
             self._exit_if_blocked_by_lost_peer()
             if hang_detector.is_hung():
-                reason = f"is hung (no batch for {self._patience:g} s)"
+                reason = f"is hung (no batch for {self._engine.patience:g} s)"
                 fix = "If a batch takes that long, increase Torchrun(patience=)."
                 self.mesh.exit(f"Rank {self.rank} {reason}. {fix}", reason)
             report_progress()
 
         try:
-            with segment.monitor(run, self.evaluator, self._show_progress, self._watch) as report_progress:
+            with segment.monitor(self.evaluator) as report_progress:
                 run.clock.run(programs, on_tick)
         except ProgramError as error:
-            if isinstance(error.__cause__, (Diverged, SetupError)):
-                raise error.__cause__ from None
             if self._has_lost_required_peer(timeout=FAILURE_GRACE_SECONDS):
                 raise WorkerLost(self._describe_lost_peers()) from error
             raise
@@ -352,7 +324,7 @@ class RankRunner(Group):
             return self._describe_lost_peers()
         if self._needs_all_ranks and not self._has_started and self._start_deadline.is_expired:
             return (
-                f"Could not create the torch.distributed process group within {self._start_timeout:g} s. "
+                f"Could not create the torch.distributed process group within {self._engine.start:g} s. "
                 "Check that the nodes can reach each other on any TCP port, or increase Torchrun(start=)."
                 f"{suggest_nccl_fix(self.plan.method.synchronous, self.plan.devices[0])}"
             )

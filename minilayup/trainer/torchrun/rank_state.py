@@ -13,8 +13,7 @@ from ...runtime.network.transport import MeshTransport
 from ...runtime.run import Run
 from ...runtime.scheduling.budget import Budget, RankBudget
 from ...runtime.scheduling.threads import Clock
-from ..checkpoint.buffers import save_buffers
-from ..checkpoint.file import random_state
+from ..checkpoint.buffers import save_local_state
 from ..config.plan import Plan
 from ..engines.assembly import Assembly
 from ..results.evaluate import Evaluator
@@ -79,11 +78,4 @@ def update_peer_counts(run: Run, known: list[Counts], peer: int, counts: Counts)
 
 def save_rank_state(run: Run, known: list[Counts], rng_states: dict[str, Any]) -> dict[str, Any]:
     """Return a rank's entry in a checkpoint, given the counts that it has received from each peer."""
-    return {  # These keys are part of the checkpoint format.
-        "memory": save_buffers(run),
-        "model_states": run.model_states.save(),
-        "trace": run.trace.save(),
-        "streams": rng_states,
-        "heard": [list(counts) for counts in known],
-        "workers": [random_state(run.random(worker)) for worker in range(run.workers)],
-    }
+    return {**save_local_state(run, rng_states), "heard": [list(counts) for counts in known]}

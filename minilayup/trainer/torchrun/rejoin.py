@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from ...data.batches import to_device
 from ...gossip import GRAIN, MASS_FLOOR, Cumulative, PushSum
 from ...runtime.comm.inbox import Inbox
 from ...runtime.run import Run
@@ -24,6 +25,7 @@ from ...weights.snapshot import Snapshot, combine_buffers, mean_layers
 from ..checkpoint.buffers import load_buffers, save_buffers
 from ..config.plan import Plan
 from ..engines.assembly import Assembly
+from .evaluation import combine_snapshots
 from .rank_state import Counts, assemble_rank, save_rank_state, update_peer_counts
 from .startup import check_rank_state
 
@@ -33,18 +35,14 @@ class Survivor(NamedTuple):
 
     Attributes:
         counts: The rank's progress.
-        layers: The flat weights of each layer.
-        buffers: Buffers and frozen parameters, with None for each that has its initial value.
-        weights: Each layer's coefficient in the averaged model.
-        queued: Each layer's push-sum weight that still waits in an `Inbox`.
+        snapshot: The rank's replica.
+        masses: Each layer's push-sum weight, including any that still waits in an `Inbox`.
         steps: With `Cumulative`, the steps of each worker that each layer contains, shape [worker, elements].
     """
 
     counts: Counts
-    layers: list[Tensor]
-    buffers: list[Tensor | None]
-    weights: list[float]
-    queued: list[float]
+    snapshot: Snapshot
+    masses: list[float]
     steps: list[Tensor]
 
 
@@ -112,15 +110,7 @@ def _update_survivor(plan: Plan, rank: int, rank_state: dict[str, Any], lost: di
 def _restart(plan: Plan, rank: int, saved: dict[int, dict[str, Any]], counts: list[Counts]) -> dict[str, Any]:
     """Return the state of a lost rank, given the states of the survivors and what they know of each rank's counts."""
     survivors = {peer: _read_survivor(_load(plan, peer, saved[peer]), peer) for peer in sorted(saved)}
-    snapshot = Snapshot(
-        samples=0,
-        updates=0,
-        seconds=0.0,
-        loss=0.0,
-        layers=[survivor.layers for survivor in survivors.values()],
-        buffers=[survivor.buffers for survivor in survivors.values()],
-        weights=[survivor.weights for survivor in survivors.values()],
-    )
+    snapshot = combine_snapshots([survivor.snapshot for survivor in survivors.values()])
 
     # Build the run from the averaged model, because a method or an optimizer may keep a copy of the initial weights.
     averaged = Replica(
@@ -150,18 +140,17 @@ def _read_survivor(assembly: Assembly, rank: int) -> Survivor:
     run = assembly.run
     replica = run.replicas[rank]
     exchange = run.transport.exchange
-    indices = range(len(replica.layers))
     steps = [applied.cpu() for applied in _get_applied_steps(run, rank)]
     for applied, layer in zip(steps, replica.layers):
         assert layer.steps is not None
         applied[rank].copy_(layer.steps)
-    buffers = assembly.evaluator.copy_changed_buffers(replica)
+    masses = [exchange.weight(layer.index, rank) for layer in replica.layers]
+    if isinstance(exchange, Inbox):
+        masses = [mass + exchange.waiting(rank, index).mass for index, mass in enumerate(masses)]
     return Survivor(
         counts=Counts.from_batches(replica.batches, run.budget.batch_size),
-        layers=[flat.cpu() for flat in replica.flats],
-        buffers=[None if buffer is None else buffer.cpu() for buffer in buffers],
-        weights=[exchange.weight(index, rank) for index in indices],
-        queued=[exchange.waiting(rank, index).mass if isinstance(exchange, Inbox) else 0.0 for index in indices],
+        snapshot=Snapshot(**to_device(vars(assembly.evaluator.take_snapshot()), "cpu")),
+        masses=masses,
         steps=steps,
     )
 
@@ -171,7 +160,7 @@ def _restore_exchange(run: Run, rank: int, survivors: dict[int, Survivor]) -> No
     exchange = run.transport.exchange
     if isinstance(exchange, PushSum):
         for layer in range(len(run.replicas[rank].layers)):
-            remaining = sum(survivor.weights[layer] + survivor.queued[layer] for survivor in survivors.values())
+            remaining = sum(survivor.masses[layer] for survivor in survivors.values())
             mass = max(MASS_FLOOR, (run.workers - remaining) / (run.workers - len(survivors)))
             exchange.ledger.relaxed[layer, rank, -1] = round((mass - 1) / GRAIN) * GRAIN
 

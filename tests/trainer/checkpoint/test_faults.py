@@ -28,7 +28,7 @@ from minilayup.cli import app
 from minilayup.errors import DataError
 from minilayup.host import spawning
 from minilayup.trainer.checkpoint.file import read, write
-from minilayup.trainer.engines import processes, segments
+from minilayup.trainer.engines import in_process, processes, segments
 from minilayup.trainer.engines.worker_pool import WorkerPool
 
 INPUTS = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
@@ -405,7 +405,7 @@ MOMENTS = {
     "startup": (segments.Segment, "begin", 1),
     "evaluation": (segments.Evaluator, "evaluate", 3),
     "write": (os, "fsync", 1),
-    "between segments": (segments, "Segment", 2),
+    "between segments": (in_process, "Assembly", 2),
 }
 
 
