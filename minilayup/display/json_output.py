@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import platform
 import re
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any
 import torch
 
 from .._version import __version__
+from ..host.limits import cores
 
 
 def replace_non_finite(value: Any) -> Any:
@@ -57,5 +57,5 @@ def machine_info() -> dict[str, Any]:
         "python": platform.python_version(),
         "torch": torch.__version__,
         "platform": platform.platform(),
-        "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count(),
+        "cores": len(cores()),
     }

@@ -19,7 +19,6 @@ from matplotlib.lines import Line2D
 
 from ..host.process_state import is_in_kernel
 
-Position = tuple[float, float]  # (x, y)
 Spans = Iterable[tuple[float, float, float]]  # The (row, start, end) of each bar of a timeline.
 
 # The Okabe-Ito colors with at least 3:1 contrast on both theme backgrounds. Its yellow, orange and sky blue fail on
@@ -155,16 +154,11 @@ def draw_curve(axes: Axes, k: int, xs: Sequence[float], ys: Sequence[float], **o
 
 def draw_spans(axes: Axes, spans: Spans, height: float, **style: Any) -> PolyCollection:
     """Draw the bars of a timeline as one artist, which is fast even for thousands. The caller sets the axis limits."""
-    bars = PolyCollection(to_rectangles(spans, height), **style)
-    axes.add_collection(bars, autolim=False)
-    return bars
-
-
-def to_rectangles(spans: Spans, height: float) -> list[list[Position]]:
-    """Return the corners of horizontal bars that are centered on their rows."""
     rectangles = []
     for row, start, end in spans:
         bottom = row - height / 2
         top = row + height / 2
         rectangles.append([(start, bottom), (start, top), (end, top), (end, bottom)])
-    return rectangles
+    bars = PolyCollection(rectangles, **style)
+    axes.add_collection(bars, autolim=False)
+    return bars

@@ -183,9 +183,9 @@ def train(
     samples = validation.resolve_samples(task, epochs=epochs, samples=samples)
     schedule = resolve_schedule(schedule)
     engine = _resolve_engine(engine)
-    is_multiprocess = isinstance(engine, (Processes, Torchrun))
-    validation.check_engine(method, link, is_multiprocess=is_multiprocess, is_virtual=isinstance(engine, Virtual))
-    torch_devices, requested_devices = select_devices(devices, method, get_engine_name(engine))
+    engine_name = get_engine_name(engine)
+    validation.check_engine(engine_name, method, link)
+    torch_devices, requested_devices = select_devices(devices, method, engine_name)
     check_formats(autocast, channels_last)
     validation.check_checkpointing(save, save_every, resume)
     validation.check_batch_size(batch_size, micro_batches)
@@ -203,7 +203,7 @@ def train(
 
     reporting_errors = report_startup_errors if isinstance(engine, Torchrun) else nullcontext
     with reporting_errors():
-        state = find_checkpoint(save) if resume else None
+        state = find_checkpoint(save) if resume and save else None
 
     # Build the plan.
     model = initialize_model(task, seed, torch_devices, is_default_device=devices is None, state=state)

@@ -184,14 +184,15 @@ def resolve_evaluation_interval(task: Task, budget: Budget, evaluate_every: int 
     return counts if len(counts) > 1 else counts[0]
 
 
-def check_engine(method: Method, link: Links | None, *, is_multiprocess: bool, is_virtual: bool = False) -> None:
-    """Check that a single-process or multiprocess engine supports the method and the simulated link."""
+def check_engine(engine: str, method: Method, link: Links | None) -> None:
+    """Check that the engine with this name supports the method and the simulated link."""
+    is_multiprocess = engine in ("processes", "torchrun")
     if is_multiprocess and link is not None:
         raise ArgumentError(
             "link= cannot be simulated between processes. Remove it, or pass engine='threads' or engine='virtual'."
         )
     can_simulate = isinstance(method, DDP)
-    if method.needs_processes and not is_multiprocess and not (is_virtual and can_simulate):
+    if method.needs_processes and not is_multiprocess and not (engine == "virtual" and can_simulate):
         alternative = ", or engine='virtual' to simulate it" if can_simulate else ""
         raise ArgumentError(f"{method.name} needs one process for each worker. Pass engine='processes'{alternative}.")
 

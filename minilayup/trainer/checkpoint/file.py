@@ -138,29 +138,22 @@ def read(path: str | Path) -> Any:
     )
 
 
-def random_state(source: random.Random | torch.Generator) -> Any:
-    """Return the RNG state of a Python or PyTorch generator, in a form that a checkpoint can store."""
-    if isinstance(source, torch.Generator):
-        return source.get_state()
+def random_state(source: random.Random) -> dict[str, Any]:
+    """Return the state of a Python RNG, in a form that a checkpoint can store."""
     version, words, gauss = source.getstate()
     return {"version": version, "words": torch.tensor(words, dtype=torch.int64), "gauss": gauss}
 
 
-def set_random_state(source: random.Random | torch.Generator, saved: Any) -> None:
-    """Restore a generator to an RNG state that `random_state` returned.
+def set_random_state(source: random.Random, saved: Any) -> None:
+    """Restore a Python RNG to a state that `random_state` returned.
 
     Raises:
-        DataError: If ``saved`` is not an RNG state for this type of generator.
+        DataError: If ``saved`` is not such a state.
     """
     try:
-        if isinstance(source, torch.Generator):
-            source.set_state(saved)
-        else:
-            source.setstate((saved["version"], tuple(saved["words"].tolist()), saved["gauss"]))
+        source.setstate((saved["version"], tuple(saved["words"].tolist()), saved["gauss"]))
     except Exception as error:  # The exception type depends on the invalid value.
-        raise DataError(
-            f"An RNG state in the checkpoint is not valid for a generator of type {type(source).__name__}."
-        ) from error
+        raise DataError("An RNG state in the checkpoint is not valid for a generator of type Random.") from error
 
 
 def _to_path(path: str | Path) -> Path:

@@ -28,9 +28,9 @@ def read_run(path: str | Path) -> dict[str, Any]:
     return state
 
 
-def find_checkpoint(path: str | Path | None) -> dict[str, Any] | None:
+def find_checkpoint(path: str | Path) -> dict[str, Any] | None:
     """Return the checkpoint for ``train(resume=True)``, or None if the file does not exist yet."""
-    return read_run(path) if path is not None and os.path.exists(os.path.expanduser(path)) else None
+    return read_run(path) if os.path.exists(os.path.expanduser(path)) else None
 
 
 def get_scheduled_samples(state: dict[str, Any] | None, samples: int | None) -> int | None:

@@ -23,16 +23,15 @@ from torch import Tensor, nn
 from ...errors import ArgumentError
 from ...host.process_state import preserve_global_state
 from ...methods import CO2, LAPSGD, DiLoCo, LocalSGD, Method, SlowMo, StreamingDiLoCo
-from ...runtime.gpu.formats import apply_formats
 from ...runtime.run import Run
 from ...weights.copying import address, copy_model
-from ...weights.replica import Replica, device_of, find_statistics, non_trainable_tensors
+from ...weights.replica import Replica, find_statistics, non_trainable_tensors
 from ..checkpoint.group import Group
 from ..config.plan import Plan
 from ..results.evaluate import Evaluator, find_non_finite_layer
 from ..results.score import eval_mode
 from .custom_state import is_builtin
-from .preflight import load_trial_batch
+from .preflight import compute_trial_loss
 
 # The factors apply to the initial magnitude, or to 1 if that is smaller, because losses and weights may start at zero.
 DOUBTFUL_LOSS_GROWTH = 1e4
@@ -207,10 +206,8 @@ def _get_own_replicas(run: Run) -> list[Replica]:
 
 def _compute_loss(plan: Plan, model: nn.Module, start: int = 0, with_grad: bool = True) -> float:
     """Return the loss on a trial batch, by default the one that was tried before training."""
-    device = device_of(model)
-    loss_function = apply_formats(plan.task.loss, device, plan.autocast, plan.channels_last)
     with preserve_global_state(plan.devices), torch.set_grad_enabled(with_grad):
-        return float(loss_function(model, load_trial_batch(plan, device, start)).detach())
+        return float(compute_trial_loss(plan, model, start).detach())
 
 
 def _try_model(

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from ...data.batches import describe_batch, tensors, to_device
 from ...errors import ArgumentError, check_type, choose, ignore_warnings, number, positive_int
 from ...host.process_state import SharedContext, preserve_global_state
-from ...runtime.gpu.formats import AUTOCAST_DTYPES, Loss
+from ...runtime.gpu.formats import AUTOCAST_DTYPES, Loss, apply_formats
 from ...task import Task
 from ...weights.copying import copy_model, lazy_clone
 from ...weights.hooks import leaves
@@ -103,6 +103,13 @@ def load_trial_batch(plan: Plan, device: torch.device, start: int = 0) -> Any:
     return plan.task.batch(indices % len(plan.task.train), device, plan.seed, 0)
 
 
+def compute_trial_loss(plan: Plan, model: nn.Module, start: int = 0) -> Tensor:
+    """Return a model's loss on the `load_trial_batch`, in the plan's precision and memory format."""
+    device = device_of(model)
+    loss_function = apply_formats(plan.task.loss, device, plan.autocast, plan.channels_last)
+    return loss_function(model, load_trial_batch(plan, device, start))
+
+
 @contextmanager
 def isolate_trial(plan: Plan) -> Iterator[None]:
     """Keep a trial pass from compiling graphs of its own, from changing the RNG state and from issuing warnings."""
@@ -184,11 +191,8 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
     metric = "loss" if task.accuracy is None else "accuracy"
 
     test_batches = split_test_set(task, batch_size)
-    selected = [test_batches[0]]
-    if len(test_batches[-1]) != len(test_batches[0]):
-        selected.append(test_batches[-1])
-
-    for indices in selected:
+    first, last = test_batches[0], test_batches[-1]
+    for indices in [first] if len(first) == len(last) else [first, last]:
         batch, count = load_test_batch(task, indices, device)
         with _trial_call(f"the {metric} of {count} test samples", batch, device), eval_mode(model_copy):
             score_batch(task, model_copy, batch)

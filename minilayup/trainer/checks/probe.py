@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -19,17 +18,14 @@ from ...host.process_state import preserve_global_state
 from ...runtime.gpu.formats import apply_formats
 from ...runtime.gpu.streams import select_device
 from ...runtime.traits import Traits
-from ...weights.copying import address, copy_model, is_compiled, lazy_clone
+from ...weights.copying import address, copy_model, is_alias, is_compiled, lazy_clone
 from ...weights.flattening import disable_flattening
 from ...weights.hooks import graph_nodes, leaves
 from ..checkpoint.device_rng import get_device_rng_states
 from ..config.plan import Plan
 from .custom_state import walk
 from .divergence import get_magnitude
-from .preflight import check_score, find_unused, isolate_trial, load_trial_batch, try_loss
-from .reassignment import has_moved
-
-ComputeLoss = Callable[[nn.Module, int], Tensor]  # Takes a model and the index of a trial batch, 0 or 1.
+from .preflight import check_score, compute_trial_loss, find_unused, isolate_trial, load_trial_batch, try_loss
 
 
 def probe_model(plan: Plan) -> Traits:
@@ -54,7 +50,7 @@ def probe_model(plan: Plan) -> Traits:
         buffers = [(name, buffer, buffer.shape) for name, buffer in module.named_buffers()]
         loss = loss_function(module, data)
         resized.update(name for name, buffer, shape in buffers if buffer.shape != shape)
-        reassigned.update(name for name, parameter, original in originals if has_moved(parameter, original))
+        reassigned.update(name for name, parameter, original in originals if not is_alias(parameter, original))
         is_random = _get_rng_state(device) != before
         return loss
 
@@ -64,7 +60,7 @@ def probe_model(plan: Plan) -> Traits:
         is_stashed = getattr(plan.method, "weights", "live") == "stashed"
         loss_state = _get_loss_state(plan)
         model, loss = try_loss(observe_loss, plan.model, load_trial_batch(plan, device), stashed=is_stashed)
-        new_loss_state = _get_loss_state(plan)
+        has_stateful_loss = not loss_state.items() <= _get_loss_state(plan).items()
         initial_loss = float(loss.detach())
         unused = find_unused(model, loss)
         nodes = graph_nodes(loss)
@@ -78,12 +74,9 @@ def probe_model(plan: Plan) -> Traits:
         modified = {name for name, p in plan.model.named_parameters() if address(p) != address(copies[name])}
         del model, loss, nodes, copies
 
-        def compute_loss(module: nn.Module, index: int) -> Tensor:
-            return loss_function(module, load_trial_batch(plan, device, index))
-
         suspects = _find_side_channels(plan)
-        is_shared = has_threads and suspects and _do_passes_interfere(plan, compute_loss, list(suspects))
-        collects_features = bool(suspects and task.accuracy) and _does_scoring_change_the_loss(plan, compute_loss)
+        is_shared = has_threads and suspects and _do_passes_interfere(plan, list(suspects))
+        collects_features = bool(suspects and task.accuracy) and _does_scoring_change_the_loss(plan)
     return Traits(
         unused=tuple(unused),
         sparse=tuple(sparse),
@@ -94,7 +87,7 @@ def probe_model(plan: Plan) -> Traits:
         resized=tuple(sorted(resized)),
         modified=frozenset(modified),
         reassigned=frozenset(reassigned),
-        has_stateful_loss=any(new_loss_state.get(tensor) != version for tensor, version in loss_state.items()),
+        has_stateful_loss=has_stateful_loss,
         initial_loss=initial_loss,
         initial_magnitudes={name: get_magnitude(p) for name, p in plan.model.named_parameters() if p.requires_grad},
     )
@@ -163,7 +156,7 @@ def _find_side_channels(plan: Plan) -> dict[nn.Module, str]:
     return channels
 
 
-def _do_passes_interfere(plan: Plan, compute_loss: ComputeLoss, modules: list[nn.Module]) -> bool:
+def _do_passes_interfere(plan: Plan, modules: list[nn.Module]) -> bool:
     """Return whether a loss changes if another thread runs another copy of the model right after one of ``modules``."""
     other = copy_model(plan.model, lazy_clone)
     thread = threading.current_thread()
@@ -182,14 +175,14 @@ def _do_passes_interfere(plan: Plan, compute_loss: ComputeLoss, modules: list[nn
                 if calls in interrupt_at:
                     with preserve_global_state(plan.devices):
                         # If the loss holds a lock, the other pass can only run after this one.
-                        if wait([pool.submit(ignore_warnings()(compute_loss), other, 1)], timeout).not_done:
+                        if wait([pool.submit(ignore_warnings()(compute_trial_loss), plan, other, 1)], timeout).not_done:
                             raise TimeoutError
 
         pool = ThreadPoolExecutor(1, initializer=partial(select_device, plan.devices[0]))
         with isolate_trial(plan), pool, ExitStack() as hooks:  # Compiled code would not notice these hooks.
             for module in modules:
                 hooks.enter_context(copies.get(module, module).register_forward_hook(interrupt))
-            return compute_loss(model, 0)
+            return compute_trial_loss(plan, model)
 
     start = time.perf_counter()
     expected = run_pass(()).detach()
@@ -204,12 +197,12 @@ def _do_passes_interfere(plan: Plan, compute_loss: ComputeLoss, modules: list[nn
     return not torch.equal(loss, expected) and torch.equal(run_pass(()), expected)
 
 
-def _does_scoring_change_the_loss(plan: Plan, compute_loss: ComputeLoss) -> bool:
+def _does_scoring_change_the_loss(plan: Plan) -> bool:
     """Return whether the first loss after an evaluation differs, as when a hook fills a list that the loss empties."""
 
     def run_pass() -> Tensor:
         with isolate_trial(plan):
-            return compute_loss(copy_model(plan.model, lazy_clone), 0).detach()
+            return compute_trial_loss(plan, copy_model(plan.model, lazy_clone)).detach()
 
     expected = run_pass()
     with isolate_trial(plan):

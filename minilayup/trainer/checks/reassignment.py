@@ -55,13 +55,13 @@ class ReassignmentGuard:
 
         if not all(map(is_alias, self._originals, self._originals.values())):
             for parameter, original in self._originals.items():
-                if has_moved(parameter, original):
+                if not is_alias(parameter, original):
                     _restore_parameter(parameter, original, self._watched.get(parameter))
                     self._watch(model, parameter)
         self._watched = dict.fromkeys(self._watched)
 
         if not all(map(is_alias, self._buffer_data, self._buffer_data.values())):
-            moved = {buffer: buffer.data for buffer, data in self._buffer_data.items() if has_moved(buffer, data)}
+            moved = {buffer: buffer.data for buffer, data in self._buffer_data.items() if not is_alias(buffer, data)}
             for module, name, buffer in self._buffers:
                 if buffer in moved:
                     buffer.data = self._buffer_data[buffer]
@@ -101,13 +101,8 @@ class ReassignmentGuard:
         if torch.compiler.is_compiling():
             return
         for parameter, before in self._watched.items():
-            if before is None and has_moved(parameter, self._originals[parameter]):
+            if before is None and not is_alias(parameter, self._originals[parameter]):
                 self._watched[parameter] = self._originals[parameter].clone()
-
-
-def has_moved(parameter: Tensor, original: Tensor) -> bool:
-    """Return whether a parameter no longer uses the storage of ``original``."""
-    return not is_alias(parameter, original)
 
 
 def _restore_parameter(parameter: nn.Parameter, original: Tensor, before: Tensor | None) -> None:

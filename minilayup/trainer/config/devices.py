@@ -37,10 +37,7 @@ def check_devices(devices: Sequence[str] | None, virtual: bool, threads: int = 1
     Raises:
         ArgumentError: If a device is unavailable or does not suit the run.
     """
-    resolved = _parse_devices(devices)
-    if threads > 1:
-        reject_mps(resolved[0], f"{threads} threads")
-    return [_resolve_device(device, virtual) for device in resolved]
+    return [_resolve_device(device, virtual) for device in _parse_devices(devices, threads)]
 
 
 def select_devices(
@@ -60,9 +57,7 @@ def select_devices(
     Returns:
         The devices of this process, and the devices of the whole run.
     """
-    requested = _parse_devices(devices)
-    if method.threads > 1:
-        reject_mps(requested[0], f"{method.threads} threads")
+    requested = _parse_devices(devices, method.threads)
     if engine in ("processes", "torchrun"):
         reject_mps(requested[0], f"engine={engine!r}")
     if engine != "torchrun":
@@ -90,7 +85,7 @@ def check_gpu_copies(devices: Sequence[torch.device]) -> None:
         check_arrival(values.to(source).to(target), values, f"Copies from {source} to {target}")
 
 
-def _parse_devices(devices: Sequence[str] | None) -> list[torch.device]:
+def _parse_devices(devices: Sequence[str] | None, threads: int) -> list[torch.device]:
     check_type("devices", devices, (str, list, tuple, type(None)), "a list of names, such as ['cpu']")
     if devices is None:
         devices = "cpu"
@@ -104,6 +99,8 @@ def _parse_devices(devices: Sequence[str] | None) -> list[torch.device]:
             f"devices={names} mixes device types. Copies between the CPU and a GPU block the sending thread, and a "
             "CPU worker is slow enough to dominate any measurement. Pass devices of one type."
         )
+    if threads > 1:
+        reject_mps(parsed[0], f"{threads} threads")
     return parsed
 
 
@@ -111,7 +108,7 @@ def _resolve_device(device: torch.device, virtual: bool) -> torch.device:
     """Check that a device can train, and return it with its index: "cuda" becomes "cuda:0"."""
     name = str(device)
     if device.type != "meta":
-        device = _probe_device(name, device)
+        device = _probe_device(device)
     if virtual and device.type != "cpu":
         raise ArgumentError(f"devices: the virtual clock runs on CPU tensors, not on {name!r}. Use engine='threads'.")
     if device.type == "meta":
@@ -121,16 +118,12 @@ def _resolve_device(device: torch.device, virtual: bool) -> torch.device:
 
 def _describe_unused_devices(devices: list[torch.device], method: Method) -> str | None:
     """Explain why a method cannot use all of the devices, or return None if it can."""
+    names = list(map(str, devices))
+    replicas = method.max_devices
+    workers = max(method.workers, replicas)
     if isinstance(method, BlockwiseMethod) and len(devices) > method.blocks:
-        return f"devices={list(map(str, devices))} lists {len(devices)} devices for {method.blocks} block(s)."
-    shared_replicas = method.max_devices if method.threads > method.max_devices else None
-    return _describe_extra_devices(devices, max(method.workers, method.max_devices), shared_replicas)
-
-
-def _describe_extra_devices(devices: list[torch.device], workers: int, replicas: int | None) -> str | None:
-    """Explain why there are more devices than workers or replicas, or return None if there are not."""
-    names = [str(device) for device in devices]
-    if replicas is not None and len(set(devices)) > replicas:
+        return f"devices={names} lists {len(devices)} devices for {method.blocks} block(s)."
+    if method.threads > replicas and len(set(devices)) > replicas:
         return (
             f"devices={names} lists too many devices. The threads of this method share {replicas} replica(s), and a "
             "replica cannot span devices."
@@ -158,20 +151,20 @@ def gpus() -> list[str]:
     usable = []
     for name in names:
         try:
-            usable.append(str(_probe_device(name, torch.device(name))))
+            usable.append(str(_probe_device(torch.device(name))))
         except ArgumentError as error:
             warnings.warn(str(error), stacklevel=2)
     return usable
 
 
-def _probe_device(name: Any, device: torch.device) -> torch.device:
+def _probe_device(device: torch.device) -> torch.device:
     """Run a test kernel on a device and return the device with its index filled in."""
     try:
         one = torch.ones(1, device=device)
         (one + one).item()  # an old GPU can allocate memory even if PyTorch has no kernels for it
         return one.device
     except (RuntimeError, AssertionError) as error:
-        raise _make_device_error(name, error) from None
+        raise _make_device_error(str(device), error) from None
 
 
 def _parse_device(name: Any) -> torch.device:

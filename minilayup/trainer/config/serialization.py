@@ -71,8 +71,7 @@ def deserialize_plan(config: dict[str, Any], **overrides: Any) -> Plan:
             value = config[field.name]
             fields[field.name] = deserialize(value, field.name) if isinstance(value, dict) else value
 
-    if "slow" in fields:
-        fields["slow"] = dict(config["slow"])
+    fields["slow"] = dict(config["slow"])
     return Plan(**fields, **overrides)
 
 

@@ -30,7 +30,7 @@ from ...weights.flattening import disable_flattening
 from ...weights.memory import Memory
 from ...weights.replica import Replica, trainable
 from ..checks.custom_state import StateMonitor, adopt_tensors, find_storages, is_builtin
-from ..checks.preflight import check_slow, isolate_trial, load_trial_batch
+from ..checks.preflight import check_slow, compute_trial_loss, isolate_trial
 from ..checks.reassignment import ReassignmentGuard
 from ..config.plan import Plan
 from ..results.evaluate import Evaluator
@@ -162,8 +162,7 @@ class Assembly:
         device = states.device
         trial = ModelCopy(copy_model(plan.model, lambda weight: weight.detach().to(device, copy=True)).to(device))
         with isolate_trial(plan):
-            loss = apply_formats(plan.task.loss, device, plan.autocast, plan.channels_last)
-            loss(trial.model, load_trial_batch(plan, device))
+            compute_trial_loss(plan, trial.model)
         example = states.initial.duplicate(device)
         transfer(states.initial, trial, example)
         return example

@@ -23,7 +23,7 @@ from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
-from torch.distributed import FileStore  # type: ignore[attr-defined]
+from torch.distributed import FileStore, Store  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 
 from ...host.children import wait_for_parent_exit
@@ -34,6 +34,7 @@ from ...host.signals import handle_in_this_process
 from ...runtime.comm.collectives import PollingCollectives, ProcessGroupCollectives
 from ...runtime.comm.pending import choose_backend, connect_gpus, init_group_on
 from ...runtime.gpu.streams import select_device
+from ...runtime.method import Method
 from ...runtime.run import Diverged
 from ...runtime.scheduling.clocks import RealClock
 from ...runtime.scheduling.threads import ProgramError, Stop
@@ -252,18 +253,25 @@ def _init_process_group(rank: int, plan: Plan, folder: Path) -> None:
     """Join the ``torch.distributed`` process group of all workers on this node."""
     workers = plan.method.workers
     devices = [plan.devices[worker % len(plan.devices)] for worker in range(workers)]
-    init_group_on(
+    join_process_group(
+        plan.method,
+        rank,
         devices[rank],
-        choose_backend(devices[0], one_gpu_per_rank=len(set(devices)) == workers),
-        store=FileStore(str(folder / "store"), workers),
-        rank=rank,
-        world_size=workers,
+        FileStore(str(folder / "store"), workers),
+        one_gpu_per_rank=len(set(devices)) == workers,
         timeout=timedelta(days=1),  # A collective waits during evaluations. The parent detects hung workers.
     )
-    connect_gpus(devices[rank])
-    if plan.method.needs_processes:
-        # The first DDP instance spends seconds on imports, which must not count as training time.
-        DistributedDataParallel(torch.nn.Linear(1, 1).to(devices[rank]))
+
+
+def join_process_group(
+    method: Method, rank: int, device: torch.device, store: Store, one_gpu_per_rank: bool, timeout: timedelta
+) -> None:
+    """Create the default process group with one rank per worker, and do the setup that is not training time."""
+    backend = choose_backend(device, one_gpu_per_rank)
+    init_group_on(device, backend, store=store, rank=rank, world_size=method.workers, timeout=timeout)
+    connect_gpus(device)
+    if method.needs_processes:  # The first DDP instance spends seconds on imports.
+        DistributedDataParallel(torch.nn.Linear(1, 1).to(device))
 
 
 def _copy_if_picklable(error: BaseException) -> BaseException | None:

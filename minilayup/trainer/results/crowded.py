@@ -30,8 +30,8 @@ class CrowdedObserver(VirtualObserver):
     the wait. If the layer's input needs no gradient, the backward pass reads no other weights either.
     """
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._computed: dict[View, set[int]] = {}  # The layers that each view's backward pass has been charged for.
         self._passes = 0
         self._free_scratch = find_function(torch._C.__file__, "mkl_serv_thread_free_buffers")  # Only builds with MKL.

@@ -80,6 +80,7 @@ class PassState:
 
     Attributes:
         read: Version of each layer that the forward pass read. All zeros if tracing is off.
+        batch: Index of the batch in the current pass, or -1.
         since: Start time of the current event, on the run's clock.
         first: Whether the current forward pass belongs to the first micro-batch.
         entered: Time at which the forward pass reached each layer, by index.
@@ -92,6 +93,7 @@ class PassState:
     """
 
     read: list[int]
+    batch: int = -1
     since: float = 0.0
     first: bool = True
     entered: dict[int, float] = field(default_factory=dict)
@@ -103,6 +105,7 @@ class PassState:
     event: Any = None
 
 
+@dataclass(eq=False)
 class Recorder(Observer):
     """An `Observer` that records trace events and reports losses. It is the base class for real and virtual time.
 
@@ -117,13 +120,15 @@ class Recorder(Observer):
         atomic_forward: Whether a forward pass reads all layers at its start, so that no other thread runs within it.
     """
 
-    def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float] | Slowdowns, check: LossCallback) -> None:
-        self.clock = clock
-        self.trace = trace
-        self.slow = slow
-        self.check = check
-        self.by_layer = trace.on
-        self.atomic_forward = False
+    clock: Clock
+    trace: Trace
+    slow: Sequence[float] | Slowdowns
+    check: LossCallback
+
+    atomic_forward = False
+
+    def __post_init__(self) -> None:
+        self.by_layer = self.trace.on
 
     def on_view_created(self, view: View) -> Callable[[int], None] | None:
         view.observer_state = PassState(read=[0] * len(view.layers))
@@ -155,10 +160,9 @@ class Recorder(Observer):
             state.read = [layer.get_version() for layer in view.layers]
 
     def on_pass_start(self, view: View, kind: str) -> None:
-        view.program = self.clock.program
-        view.program.step = view.batch.index if view.batch else -1
-
         state: PassState = view.observer_state
+        view.program = self.clock.program
+        view.program.step = state.batch = view.batch.index if view.batch else -1
         state.since = self.clock.now()
         if kind == "forward":
             state.entered = {}
@@ -199,10 +203,9 @@ class Recorder(Observer):
 
         if self.trace.on:
             program = view.program
-            batch = view.batch.index if view.batch else -1
             end = self.clock.now()
             self.trace.record(
-                (program.worker, program.index, kind, layer.index, batch, read, version, state.since, end)
+                (program.worker, program.index, kind, layer.index, state.batch, read, version, state.since, end)
             )
             state.since = end
 
@@ -229,8 +232,7 @@ class Recorder(Observer):
         state.first = False
 
         if self.trace.on:
-            worker, thread = view.program.worker, view.program.index
-            batch = view.batch.index if view.batch else -1
+            worker, thread, batch = view.program.worker, view.program.index, state.batch
             times = [state.since, *list(state.entered.values())[1:], self.clock.now()]
             for index, (start, end) in zip(state.entered, pairwise(times)):
                 read = state.read[index]
@@ -255,8 +257,9 @@ class Recorder(Observer):
         """Record a trace event that belongs to no particular layer."""
         if self.trace.on:
             program = view.program
-            batch = view.batch.index if view.batch else -1
-            self.trace.record((program.worker, program.index, kind, NO_LAYER, batch, 0, 0, start, end))
+            self.trace.record(
+                (program.worker, program.index, kind, NO_LAYER, view.observer_state.batch, 0, 0, start, end)
+            )
 
 
 class RealObserver(Recorder):
@@ -275,11 +278,11 @@ class RealObserver(Recorder):
 
     runs_ahead = True
 
-    def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float] | Slowdowns, check: LossCallback) -> None:
-        super().__init__(clock, trace, slow, check)
-        self._pass_start = [(0.0, 0.0)] * len(slow)  # On the compute timer, and in CPU time.
-        self._factors = [1.0] * len(slow)  # The slowdown of each thread's current pass.
-        self._overslept = [0.0] * len(slow)  # Subtracted from the thread's next sleep.
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._pass_start: dict[int, tuple[float, float]] = {}  # By thread: on the compute timer, and in CPU time.
+        self._factors: dict[int, float] = {}  # The slowdown of each thread's current pass.
+        self._overslept: dict[int, float] = defaultdict(float)  # Subtracted from the thread's next sleep.
         self._shortest: dict[tuple[int, str], float] = {}  # By thread and kind of pass.
 
     def on_view_created(self, view: View) -> Callable[[int], None] | None:
@@ -324,7 +327,7 @@ class RealObserver(Recorder):
         self.wait_for_device(view)
         view.observer_state.since = self.clock.now()
         if self._factors[view.program.index] != 1:
-            self._pass_start[view.program.index] = read_compute_timer(view, self.clock), time.thread_time()
+            self._pass_start[view.program.index] = self._read_compute_timer(view), time.thread_time()
 
     def on_pass_end(self, view: View, kind: str) -> None:
         if kind in (AUXILIARY, INPUT_GRADIENTS):
@@ -352,19 +355,19 @@ class RealObserver(Recorder):
         key = view.program.index, kind
         start, cpu_start = self._pass_start[key[0]]
         cpu_seconds = time.thread_time() - cpu_start
-        duration = read_compute_timer(view, self.clock) - start
+        duration = self._read_compute_timer(view) - start
         self._shortest[key] = min(duration, self._shortest.get(key, math.inf))
         return min(duration, max(cpu_seconds, view.program.pass_seconds.get(kind, self._shortest[key])))
 
+    def _read_compute_timer(self, view: View) -> float:
+        """Return the calling thread's CPU time, or the clock's time once a `GPUView`'s work has completed."""
+        if not isinstance(view, GPUView):
+            return time.thread_time()
+        view.seconds()
+        return self.clock.now()
 
-def read_compute_timer(view: View, clock: Clock | None = None) -> float:
-    """Return the calling thread's CPU time, or the clock's time once a `GPUView`'s work has completed, in seconds."""
-    if not isinstance(view, GPUView):
-        return time.thread_time()
-    seconds = view.seconds()
-    return seconds if clock is None else clock.now()
 
-
+@dataclass(eq=False)
 class VirtualObserver(Recorder):
     """The `Observer` of forward and backward passes for runs on the virtual clock.
 
@@ -386,66 +389,54 @@ class VirtualObserver(Recorder):
         contention: Factor on a thread's compute time while another thread computes.
     """
 
-    def __init__(
-        self,
-        clock: Clock,
-        trace: Trace,
-        slow: Sequence[float] | Slowdowns,
-        check: LossCallback,
-        costs: dict[str, list[float]],
-        jitter: float,
-        per: str,
-        randoms: Sequence[random.Random],
-        operations: Callable[[], int] = lambda: 1,
-        overhead: float = 0.0,
-        contention: float = 1.0,
-    ) -> None:
-        super().__init__(clock, trace, slow, check)
+    costs: dict[str, list[float]]
+    jitter: float
+    per: str
+    randoms: Sequence[random.Random]
+    operations: Callable[[], int] = lambda: 1
+    overhead: float = 0.0
+    contention: float = 1.0
+
+    def __post_init__(self) -> None:
         self.by_layer = True  # The clock advances layer by layer, even if tracing is off.
-        self._costs = costs
-        self._jitter = jitter
-        self._jitter_per_layer = per == "layer"
-        self._rngs = randoms
-        self._time_scale = [1.0] * len(slow)  # Multiplies the costs of each thread's current pass.
-        self._auxiliary_cost = AuxiliaryCostMeter(operations)
-        self._overhead = overhead
-        self._contention = contention
+        self._time_scale = [1.0] * len(self.slow)  # Multiplies the costs of each thread's current pass.
+        self._auxiliary_cost = AuxiliaryCostMeter(self.operations)
         self._activity: dict[int, float] = {}  # For each thread in a pass, the fraction of the time that it computes.
 
     def on_batch_start(self, view: View) -> None:
-        if self._overhead:
-            self.clock.sleep(self._overhead * self._get_contention(self.clock.program.index))
+        if self.overhead:
+            self.clock.sleep(self.overhead * self._get_contention(self.clock.program.index))
         super().on_batch_start(view)
 
     def _get_contention(self, thread: int) -> float:
         """Return the factor by which other threads slow a thread down. A straggler sleeps for most of its pass."""
         load = sum(activity for other, activity in self._activity.items() if other != thread)
-        return 1 + (self._contention - 1) * min(1.0, load)
+        return 1 + (self.contention - 1) * min(1.0, load)
 
     def on_pass_start(self, view: View, kind: str) -> None:
         super().on_pass_start(view, kind)
         thread = view.program.index
-        jitter = 1.0 if self._jitter_per_layer else draw_jitter(self._rngs[thread], self._jitter)
+        jitter = 1.0 if self.per == "layer" else draw_jitter(self.randoms[thread], self.jitter)
         self._time_scale[thread] = jitter * self.slow[thread] / view.micro_batches
-        if self._contention != 1:
+        if self.contention != 1:
             self._activity[thread] = 1 / self.slow[thread]
 
         if kind == "backward" and view.block is not None:
             # Layers after the trained block compute only input gradients, which is half of their backward cost.
-            cost = sum(self._costs[kind][view.block.stop :]) / 2
+            cost = sum(self.costs[kind][view.block.stop :]) / 2
             self.clock.sleep(cost * self._time_scale[thread])
         if kind == AUXILIARY:
             self._auxiliary_cost.start(key=(thread, view.observer_state.beside))
 
     def advance_clock(self, view: View, kind: str, layer: int) -> None:
         thread = view.program.index
-        costs = self._costs["backward" if kind == INPUT_GRADIENTS else kind]
+        costs = self.costs["backward" if kind == INPUT_GRADIENTS else kind]
         seconds = costs[layer] * self._time_scale[thread]
         if view.observer_state.halved and kind != "forward":
             seconds /= 2
-        if self._jitter_per_layer:
-            seconds *= draw_jitter(self._rngs[thread], self._jitter)
-        if self._contention != 1:
+        if self.per == "layer":
+            seconds *= draw_jitter(self.randoms[thread], self.jitter)
+        if self.contention != 1:
             seconds *= self._get_contention(thread)
         self.clock.sleep(seconds)
 
@@ -453,7 +444,7 @@ class VirtualObserver(Recorder):
         if kind == AUXILIARY:
             thread = view.program.index
             fraction = self._auxiliary_cost.stop(key=(thread, view.observer_state.beside))
-            step_cost = sum(sum(costs) for costs in self._costs.values())
+            step_cost = sum(sum(costs) for costs in self.costs.values())
             self.clock.sleep(fraction * step_cost * self._time_scale[thread] * view.micro_batches)
         super().on_pass_end(view, kind)
         self._activity.pop(view.program.index, None)

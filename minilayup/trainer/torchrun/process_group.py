@@ -4,30 +4,24 @@ from __future__ import annotations
 
 import gc
 import os
-import socket
-import struct
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 
+import psutil
 import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
-from torch.nn.parallel import DistributedDataParallel
 
 from ...errors import ArgumentError, WorkerLost
 from ...host.process_state import LOOPBACK_INTERFACES
-from ...runtime.comm.pending import choose_backend, connect_gpus, init_group_on
+from ...runtime.comm.pending import connect_gpus
 from ...runtime.gpu.streams import get_device_module, is_gpu
 from ...runtime.method import Method
 from ...runtime.network.mesh import GRACE_SECONDS, Mesh
 from ...runtime.network.rendezvous import Ranks, find_local_address, is_loopback
-
-if sys.platform == "linux":
-    import fcntl
-
-SIOCGIFADDR = 0x8915  # The Linux ioctl that returns an interface's IPv4 address.
+from ..engines.worker import join_process_group
 
 
 @contextmanager
@@ -58,12 +52,12 @@ def ensure_process_group(
         return
 
     group_index = store.add(f"groups-{ranks.rank}", 1)
+    store = PrefixStore(f"group-{group_index}", store)
     try:
         try:
-            _init_process_group(ranks, PrefixStore(f"group-{group_index}", store), device, timeout)
-            if method.needs_processes:
-                # The first DDP instance spends seconds on imports, which must not count as training time.
-                DistributedDataParallel(torch.nn.Linear(1, 1).to(device))
+            one_gpu_per_rank = _has_one_gpu_per_rank(ranks, store, device)
+            with _select_interfaces(ranks):
+                join_process_group(method, ranks.rank, device, store, one_gpu_per_rank, timedelta(seconds=timeout))
         except RuntimeError as error:
             mesh.wait(lambda: bool(mesh.lost), GRACE_SECONDS)  # A lost rank is the likely cause.
             reasons = "; ".join(f"rank {rank} {reason}" for rank, reason in mesh.lost.items())
@@ -83,19 +77,6 @@ def _check_cpu_backend() -> None:
             "the ranks need to coordinate their steps. Create it with "
             "init_process_group('cpu:gloo,cuda:nccl', device_id=device), where device is this rank's GPU."
         )
-
-
-def _init_process_group(ranks: Ranks, store: Store, device: torch.device, timeout: float) -> None:
-    with _select_interfaces(ranks):
-        init_group_on(
-            device,
-            choose_backend(device, _has_one_gpu_per_rank(ranks, store, device)),
-            store=store,
-            rank=ranks.rank,
-            world_size=ranks.ranks,
-            timeout=timedelta(seconds=timeout),
-        )
-        connect_gpus(device)
 
 
 def _has_one_gpu_per_rank(ranks: Ranks, store: Store, device: torch.device) -> bool:
@@ -128,10 +109,7 @@ def _select_interfaces(ranks: Ranks) -> Iterator[None]:
 def find_interface(address: str) -> str | None:
     """Return the name of the network interface with an IPv4 address, or None if there is none or this is not Linux."""
     if sys.platform == "linux":
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            for _, name in socket.if_nameindex():
-                with suppress(OSError):  # The interface has no address.
-                    ifreq = fcntl.ioctl(probe, SIOCGIFADDR, struct.pack("256s", name.encode()))
-                    if socket.inet_ntoa(ifreq[20:24]) == address:
-                        return name
+        for name, (primary, *_) in psutil.net_if_addrs().items():  # IPv4 addresses come first.
+            if primary.address == address:
+                return str(name)
     return None

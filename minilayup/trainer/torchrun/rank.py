@@ -183,25 +183,28 @@ class RankRunner(Group):
         mesh = self.mesh
         assembly = assemble_rank(self.plan, self.rank, clock, mesh, segment.until)
         run = assembly.run
+        evaluator = assembly.evaluator
         assert isinstance(run.transport, MeshTransport)
-        assert isinstance(assembly.evaluator, DistributedEvaluator)
+        assert isinstance(evaluator, DistributedEvaluator)
         programs = [program for program in assembly.programs() if program.worker % run.workers == self.rank]
         check_replica_count(self.plan.method, len(run.replicas))
 
         if segment.state is not None:
-            segment.state = self._select_rank_state(segment.state)
-            segment.begin(assembly.evaluator)
-            assembly.evaluator.start_interval(run.samples)  # In checkpoints of earlier releases, the ranks disagree.
+            rank_state = segment.state["ranks"][str(self.rank)]
+            segment.state = {**segment.state, **rank_state}  # The top level has the leader's entries.
+            self._peer_counts = [Counts(*counts) for counts in rank_state["heard"]]
+            segment.begin(evaluator)
+            evaluator.start_interval(run.samples)  # In checkpoints of earlier releases, the ranks disagree.
             run.failures.clear()  # The ranks that are still lost are added below.
             run.is_lost[:] = [0] * run.workers
         else:
-            segment.attach(assembly.evaluator)
-        assembly.evaluator.check_peers = self._check_peers
+            segment.attach(evaluator)
+        evaluator.check_peers = self._check_peers
         run.transport.replica = run.replicas[self.rank]
 
         # Switch only now: until the new run is complete, late frames must go to the previous segment's run.
         self.run = run
-        self.evaluator = assembly.evaluator
+        self.evaluator = evaluator
         mesh.on[FrameType.PROGRESS] = self._on_progress
         mesh.on_lost = self._on_peer_lost
         mesh.poll_progress = self._poll_progress
@@ -332,12 +335,6 @@ class RankRunner(Group):
 
     # State between segments
 
-    def _select_rank_state(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Return the checkpoint with this rank's entries in place of the leader rank's."""
-        rank_state = state["ranks"][str(self.rank)]
-        self._peer_counts = [Counts(*counts) for counts in rank_state["heard"]]
-        return {**state, **rank_state}
-
     def _gather(self, segment: Segment) -> None:
         """Send this rank's state to the leader rank, and agree on the elapsed time."""
         run = self.run
@@ -370,7 +367,7 @@ class RankRunner(Group):
     def _write_off_lost_mass(self) -> None:
         """Renormalize the push-sum weights after rank failures, and add the lost amount to the failure reasons."""
         run = self.run
-        lost = [worker for worker, is_lost in enumerate(run.is_lost) if is_lost]
+        lost = sorted(run.failures)
         if not lost or run.synchronous:
             return
 
