@@ -178,7 +178,8 @@ def _describe(submission: Submission, assignment: str, source: str) -> StudentRe
         check_size(sum(file.stat().st_size for _, file in files), len(files))
         fingerprint = hash_files("".join(skipped), files)
     except (OSError, Unreadable) as error:  # Grading reports the error.
-        fingerprint = hash_files(repr((names, source, assignment, type(error).__name__)), [])
+        kind = type(error).__name__ if isinstance(error, OSError) else "Unreadable"  # Stored keys depend on this text.
+        fingerprint = hash_files(repr((names, source, assignment, kind)), [])
     return StudentRecord(
         submission.student,
         submission.name,
