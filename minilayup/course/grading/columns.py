@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from itertools import chain
 
 from .names import split_plain_words
 from .text import Row
@@ -77,7 +78,7 @@ def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[s
         rows: Its other rows, each as long as the header.
     """
     headers = [normalize_header(cell) for cell in header]
-    indices = {name: index for index, name in reversed(list(enumerate(headers)))}
+    indices = {name: headers.index(name) for name in headers}
     columns: dict[str, list[int]] = {}
 
     # Canvas never translates these headers. A table with only "Student", "ID" and "Section" may contain any kind of ID.
@@ -86,7 +87,7 @@ def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[s
     if is_canvas and "id" in indices:
         columns["gradebook"] = [indices["id"]]
         columns["canvas"] = [indices.pop("id")]
-    elif len(header) > 1 and 2 * sum(bool(parse_participant(row[0])) for row in rows) > len(rows):
+    elif len(header) > 1 and _has_mostly(rows, 0, parse_participant):
         columns["participant"] = [0]
         indices.pop(headers[0])
 
@@ -94,16 +95,29 @@ def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[s
         if name in indices:
             columns.setdefault(role, []).append(indices[name])
 
-    recognized = {index for group in columns.values() for index in group}
-    unknown = [index for index in range(len(header)) if index not in recognized]
-    for index in unknown if "participant" in columns else []:  # Elsewhere, it could be an advisor's address.
-        if "email" not in columns and 2 * sum(bool(EMAIL.fullmatch(row[index].strip())) for row in rows) > len(rows):
-            columns["email"] = [index]
-    # In any language, a Moodle worksheet has the name next to the identifier, unless submissions are anonymous.
-    is_unnamed_worksheet = "participant" in columns and not any(role in columns for role in NAME_ROLES)
-    if is_unnamed_worksheet and 1 in unknown and columns.get("email") != [1] and headers[1] != "status":
-        columns["name"] = [1]
+    if "participant" in columns:
+        for index in list_unknown_columns(header, columns):  # Elsewhere, an address could be an advisor's.
+            if _has_mostly(rows, index, EMAIL.fullmatch):
+                columns.setdefault("email", [index])
+        # In any language, a Moodle worksheet has the name next to the identifier, unless submissions are anonymous.
+        if not has_names(columns) and 1 in list_unknown_columns(header, columns) and headers[1] != "status":
+            columns["name"] = [1]
     return columns
+
+
+def list_unknown_columns(header: Sequence[str], columns: dict[str, list[int]]) -> list[int]:
+    """Return the indices of the columns that have no role in the result of `find_columns`."""
+    return [index for index in range(len(header)) if index not in chain(*columns.values())]
+
+
+def has_names(columns: dict[str, list[int]]) -> bool:
+    """Return whether the result of `find_columns` has a column with the students' names or a part of them."""
+    return any(role in columns for role in NAME_ROLES)
+
+
+def _has_mostly(rows: Sequence[Sequence[str]], index: int, is_valid: Callable[[str], object]) -> bool:
+    """Return whether more than half of a column's cells are valid."""
+    return 2 * sum(bool(is_valid(row[index].strip())) for row in rows) > len(rows)
 
 
 def find_maximum_grade(rows: Sequence[dict[str, str]]) -> float | None:

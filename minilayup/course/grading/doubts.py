@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
 
 from ..exercise import CHECK_FAILED_HINT, TIMEOUT_HINT
 from .editions import find_other_release
@@ -32,14 +31,11 @@ CONDITIONS = {
 
 def list_doubts(notebook: Notebook, judgment: Judgment) -> list[str]:
     """Return a note for each reason to leave a notebook's grade open, or none if the grade is final."""
-    doubts = _iter_doubts(notebook, judgment) if judgment.missing else ()
-    return [OPEN_NOTE + doubt for doubt in dict.fromkeys(doubts)]
-
-
-def _iter_doubts(notebook: Notebook, judgment: Judgment) -> Iterator[str]:
+    if not judgment.missing:
+        return []
     has_other_parameters = MISMATCH_NOTE.format(lesson=notebook.lesson) in judgment.notes
     passed = [id for id in judgment.missing if notebook.shows(f"{id} ✔ Passed") and not has_other_parameters]
-    yield from (f"exercise {id} passed in the saved notebook, but not in the grader" for id in passed)
+    doubts = [f"exercise {id} passed in the saved notebook, but not in the grader" for id in passed]
 
     conditions = dict(CONDITIONS)
     if release := find_other_release(notebook.code):
@@ -56,5 +52,6 @@ def _iter_doubts(notebook: Notebook, judgment: Judgment) -> Iterator[str]:
             continue  # The student has seen the same failure.
         for pattern, advice in conditions.items():
             if match := re.search(pattern, text):
-                yield f"{match[0].rstrip('.')}. {advice}"
+                doubts.append(f"{match[0].rstrip('.')}. {advice}")
                 break
+    return [OPEN_NOTE + doubt for doubt in dict.fromkeys(doubts)]

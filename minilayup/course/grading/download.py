@@ -278,7 +278,7 @@ def _withdraw_replaced(book: Gradebook, records: Sequence[StudentRecord]) -> lis
         return is_same_source or (record.student, record.assignment) in labels
 
     replaced = [record for record in book if record.is_pending and record.key not in keys and is_replaced(record)]
-    book.remove(record for record in replaced if not record.books)
+    book.remove([record for record in replaced if not record.books])
     book.write([replace(record, status="graded", notes=[]) for record in replaced if record.books])
     present = {record.student for record in records}
     return [record for record in replaced if record.student not in present]
@@ -288,8 +288,10 @@ def _save_unmatched(book: Gradebook, matches: Sequence[Match], resolutions: Reso
     """Store the unmatched and the ignored submissions, and ask the instructor about the former."""
     changed = []
     questions = []
+    matched = set()
     for match in matches:
         if match.student is not None:
+            matched.add(match.record.key)
             continue
         previous = book.records.get(match.record.key)
         if not match.reason:
@@ -303,8 +305,8 @@ def _save_unmatched(book: Gradebook, matches: Sequence[Match], resolutions: Reso
                     "file": next(iter(match.record.files), match.record.student),
                 }
             )
-            author = resolutions.find_author(previous) if previous else None
-            if author is not None and not (author.is_enrolled and resolutions.is_open(match.record)):
+            author = previous and resolutions.find_author(previous)
+            if author and not (author.is_enrolled and resolutions.is_open(match.record)):
                 continue  # Only a cleared answer takes a result away from its author.
             candidates = [student.id for student in match.candidates]
             record = replace(match.record, status="unmatched", notes=[match.reason], candidates=candidates)
@@ -312,6 +314,5 @@ def _save_unmatched(book: Gradebook, matches: Sequence[Match], resolutions: Reso
             changed.append(record)
     book.write(changed)
 
-    matched = {match.record.key for match in matches if match.student is not None}
     waiting = [record for record in book if record.status == "unmatched" and record.key not in matched]
     resolutions.save(questions, open_keys=[key for record in waiting for key in list_keys(record)])

@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from ...errors import ArgumentError
-from .gradebook import FORMAT, check_format
+from .gradebook import FORMAT, check_format, explain_corruption
 from .labels import CANVAS, strip_generic_words
 from .names import NameIndex, split_plain_words, split_words
 from .parameters import derive_legacy_seed
 from .records import split_assignment
 from .roster import Entry, normalize_id
 from .tables import write_atomically
+from .text import drop_repeats
 
 FILE = "students.json"
 STORED_ATTRIBUTES = ("accounts", "assignment", "editions", "parameter_options", "enforced_lessons")
@@ -53,8 +53,8 @@ class Student:
         self.name = entry.name
         self.number = entry.number
         self.ids |= entry.ids
-        self.names = list(dict.fromkeys([*self.names, entry.name, *entry.aliases]))
-        self.numbers = list(dict.fromkeys(filter(None, [*self.numbers, entry.number])))
+        self.names = drop_repeats([*self.names, entry.name, *entry.aliases])
+        self.numbers = drop_repeats(filter(None, [*self.numbers, entry.number]))
         self.add_seeds(entry)
 
     def add_seeds(self, entry: Entry) -> None:
@@ -108,13 +108,15 @@ class Enrollment:
     def reindex(self) -> None:
         """Rebuild the lookup tables after the students' attributes have changed."""
         self.names: NameIndex[Student] = NameIndex()
-        self._by_id: dict[tuple[str, str], Student] = {}
         self._by_handle: defaultdict[str, list[Student]] = defaultdict(list)
         self._by_description: dict[tuple[str, ...], Student] = {}
         self.enrolled = [student for student in self.students.values() if student.is_enrolled]
         self.has_canvas_ids = bool(self.enrolled) and all(CANVAS in student.ids for student in self.enrolled)
-        for student in reversed(self.students.values()):  # An enrolled student wins if an ID was reassigned.
-            self._by_id |= {(system, normalize_id(id)): student for system, id in student.ids.items()}
+        self._by_id = {
+            (system, normalize_id(id)): student
+            for student in reversed(self.students.values())  # An enrolled student wins if an ID was reassigned.
+            for system, id in student.ids.items()
+        }
         for student in self.students.values():
             self._index(student)
 
@@ -153,7 +155,7 @@ class Enrollment:
             if holders := self._by_handle.get(normalize_id(text)):  # One Anna's login may be another's first name.
                 students += holders + (self.names.find_partial(text) if text.isalpha() else [])
             if students := students or self._find_by_name_and_number(text):
-                return list(dict.fromkeys(students))
+                return drop_repeats(students)
         return []
 
     def _find_by_name_and_number(self, label: str) -> list[Student]:
@@ -177,7 +179,7 @@ class Enrollment:
             return [described]
         students = [self.get_by_id(CANVAS, text.strip()), self.students.get(text.strip(" #"))]
         students += self.names.find(text) or self.find_by_label(text)
-        return list(dict.fromkeys(filter(None, students)))
+        return drop_repeats(filter(None, students))
 
     def list_platform_ids(self, system: str) -> dict[Student, str]:
         """Map each student to the ID that a platform's import needs. The roster's takes precedence."""
@@ -205,19 +207,13 @@ class Enrollment:
         """
         file = folder / FILE
         enrollment = cls()
-        try:
+        fix = "Restore it from a backup, or delete it and pass --roster to match the graded submissions again."
+        with explain_corruption(repr(str(file)), fix):
             state = {"parameter_options": [], "enforced_lessons": []} | json.loads(file.read_bytes())
             check_format(file, state["format"])
             enrollment.students = {fields["id"]: Student(**fields) for fields in state["students"]}
             for name in STORED_ATTRIBUTES:
                 setattr(enrollment, name, state[name])
-        except ArgumentError:
-            raise
-        except (ValueError, TypeError, KeyError) as error:
-            raise ArgumentError(
-                f"{str(file)!r} is corrupt ({type(error).__name__}: {error}). Restore it from a backup, or delete it "
-                "and pass --roster to match the graded submissions again."
-            ) from None
         enrollment.reindex()
         return enrollment
 

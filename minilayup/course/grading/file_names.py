@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections import Counter
 from collections.abc import Iterable
 
 from .text import to_printable
@@ -23,13 +22,12 @@ def to_file_name(text: str, max_length: int = MAX_FOLDER_NAME_LENGTH) -> str:
 
 def make_unique(names: Iterable[str]) -> list[str]:
     """Number the file names that would otherwise be equal on a case-insensitive file system."""
-    unique = []
-    counts: Counter[str] = Counter()
+    unique: dict[str, str] = {}
     for base in names:
         name = base
-        while counts[name.casefold()]:
-            counts[base.casefold()] += 1
-            name = f"{base} ({counts[base.casefold()]})"
-        counts[name.casefold()] += 1
-        unique.append(name)
-    return unique
+        number = 1
+        while name.casefold() in unique:
+            number += 1
+            name = f"{base} ({number})"
+        unique[name.casefold()] = name
+    return list(unique.values())

@@ -12,6 +12,7 @@ import zipfile
 import zlib
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import filterfalse
 from pathlib import Path
 from shutil import copyfileobj
 
@@ -47,10 +48,8 @@ def list_files(path: Path, skipped: list[Path] | None = None) -> list[Path]:
     while stack:
         current = stack.pop()
         is_link = current is not path and current.is_symlink()
-        if current is not path and is_system_file(current):
-            continue
         if current.is_dir() and not is_link:
-            stack += sorted(current.iterdir(), reverse=True)
+            stack += sorted(filterfalse(is_system_file, current.iterdir()), reverse=True)
         elif current.is_file() and not is_link:
             files.append(current)
         elif skipped is not None:

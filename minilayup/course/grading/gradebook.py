@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
@@ -58,12 +58,11 @@ class Gradebook:
         self._append([asdict(record) for record in records])
         self.records |= {record.key: record for record in records}
 
-    def remove(self, records: Iterable[StudentRecord]) -> None:
+    def remove(self, records: Sequence[StudentRecord]) -> None:
         """Withdraw records. Their earlier lines remain in the file."""
-        keys = [record.key for record in records]
-        self._append([{"removed": key} for key in keys])
-        for key in keys:
-            del self.records[key]
+        self._append([{"removed": record.key} for record in records])
+        for record in records:
+            del self.records[record.key]
 
     def _append(self, entries: list[dict[str, Any]]) -> None:
         if not entries:
@@ -93,7 +92,8 @@ class Gradebook:
     def _load_line(self, number: int, line: bytes) -> None:
         if not line.strip():
             return
-        try:
+        fix = "Restore the file from a backup, or delete that line and grade its submission again."
+        with explain_corruption(f"Line {number} of the grade book {str(self._file)!r}", fix):
             entry = json.loads(line)
             check_format(self._file, entry.pop("format", 1))
             if "removed" in entry:
@@ -101,13 +101,17 @@ class Gradebook:
             else:
                 record = from_json(entry)
                 self.records[record.key] = record
-        except ArgumentError:
-            raise
-        except (ValueError, TypeError, KeyError, AttributeError) as error:
-            raise ArgumentError(
-                f"Line {number} of the grade book {str(self._file)!r} is corrupt ({type(error).__name__}: {error}). "
-                "Restore the file from a backup, or delete that line and grade its submission again."
-            ) from None
+
+
+@contextmanager
+def explain_corruption(what: str, fix: str) -> Iterator[None]:
+    """Turn the errors that a malformed file of the grade book causes in the block into an `ArgumentError`."""
+    try:
+        yield
+    except ArgumentError:
+        raise
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise ArgumentError(f"{what} is corrupt ({type(error).__name__}: {error}). {fix}") from None
 
 
 def check_format(file: Path, format: int) -> None:

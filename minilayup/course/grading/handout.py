@@ -27,7 +27,7 @@ Files = dict[str, bytes]  # Relative path -> file content.
 
 EXPERIMENT = "quick_gpu_experiment"  # The notebook that is not a lesson. It is exported only on request.
 PROJECT = "project"  # So is the programming project.
-EXERCISE_CELL_ID = re.compile(r"(?P<role>exercise|check)-(?P<lesson>\d\d)-(?P<index>\d)")
+EXERCISE_CELL_ID = re.compile(r"(?P<role>exercise|check)-\d\d-(?P<index>\d)")
 
 # The start of a handout's setup cell. It has to run on older releases, and only prints, because most cells still work.
 VERSION_CHECK = """\
@@ -46,7 +46,7 @@ def export(
     lessons: Sequence[str] = (),
     numbers: Numbers | None = None,
     home: str | Origin = "",
-    start: str | Path | None = None,
+    start: Path | None = None,
 ) -> list[Path]:
     """Write a handout without solutions or outputs and return the paths of its files.
 
@@ -66,12 +66,7 @@ def export(
 
 
 def export_each(
-    folder: str | Path,
-    students: Sequence[Entry],
-    key: str,
-    lessons: Sequence[str] = (),
-    home: str | Origin = "",
-    start: str | Path | None = None,
+    folder: Path, students: Sequence[Entry], key: str, lessons: Sequence[str], home: Origin, start: Path | None
 ) -> list[Path]:
     """Write one handout per student, with exercise parameters derived from the secret ``key``, and return the folders.
 
@@ -81,11 +76,10 @@ def export_each(
         raise ArgumentError(
             "The key is empty. Pass a secret with --key or MINILAYUP_KEY, and keep it until grading is complete."
         )
-    origin = to_origin(home)
-    if origin.published:
+    if home.published:
         raise ArgumentError("--published links to one public handout, but --roster writes one per student. Remove one.")
 
-    shared = _collect_files(lessons, {}, origin, start, is_original=False)
+    shared = _collect_files(lessons, {}, home, start, is_original=False)
     included = _list_notebooks(lessons)
     folder_names = make_folder_names(students)
 
@@ -95,14 +89,15 @@ def export_each(
         files |= {f"{name}/{file}": content for file, content in shared.items()}
         for lesson, file in included.items():
             if lesson in LESSONS and (parameters := derive_parameters(key, student.seed, lesson)):
-                if repr(parameters) not in variants:
-                    variants[repr(parameters)] = _prepare_notebook(
-                        lesson, parameters, included, origin, is_original=False, is_individual=True
+                variant = repr(parameters)
+                if variant not in variants:
+                    variants[variant] = _prepare_notebook(
+                        lesson, parameters, included, home, is_original=False, is_individual=True
                     )
-                files[f"{name}/{file.name}"] = variants[repr(parameters)]
+                files[f"{name}/{file.name}"] = variants[variant]
 
-    write_new_files(Path(folder), files)
-    return [Path(folder) / name for name in folder_names]
+    write_new_files(folder, files)
+    return [folder / name for name in folder_names]
 
 
 def write_new_files(folder: Path, files: Files) -> list[Path]:
@@ -123,15 +118,16 @@ def write_new_files(folder: Path, files: Files) -> list[Path]:
 
 
 def _collect_files(
-    lessons: Sequence[str], numbers: Numbers, origin: Origin, start: str | Path | None, is_original: bool
+    lessons: Sequence[str], numbers: Numbers, origin: Origin, start: Path | None, is_original: bool
 ) -> Files:
     """Build all files of one handout in memory."""
     included = _list_notebooks(lessons)
-    files: Files = {}
-    for lesson, file in included.items():
-        files[file.name] = _prepare_notebook(lesson, numbers, included, origin, is_original)
+    files = {
+        file.name: _prepare_notebook(lesson, numbers, included, origin, is_original)
+        for lesson, file in included.items()
+    }
 
-    instructions = format_instructions(origin, list(files), is_original) if start is None else read_text(Path(start))
+    instructions = format_instructions(origin, list(files), is_original) if start is None else read_text(start)
     files["START.md"] = instructions.encode()
     if PROJECT in lessons:
         files |= {file: (shipped_notebooks() / file).read_bytes() for file in list_project_files()}
@@ -172,7 +168,7 @@ def _prepare_exercises(document: dict[str, Any], lesson: str, numbers: Numbers, 
     for cell in document["cells"]:
         text = source(cell)
         if match := EXERCISE_CELL_ID.fullmatch(cell["id"]):
-            exercise = exercises[f"{match['lesson']}.{match['index']}"]
+            exercise = exercises[f"{lesson}.{match['index']}"]
             if match["role"] == "exercise":
                 text = exercise.told(text)
             else:

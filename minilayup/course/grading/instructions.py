@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..hosted import format_open_links
-from ..origin import Origin, to_origin
+from ..origin import Origin
 from .notebook import MAX_NOTEBOOK_BYTES
 from .sandbox import DEFAULT_LIMITS
 
@@ -80,27 +80,21 @@ Each notebook also runs by itself on these services. Its first cell installs min
 """
 
 
-def format_instructions(home: str | Origin, notebooks: Sequence[str] = (), is_original: bool = True) -> str:
+def format_instructions(origin: Origin, notebooks: Sequence[str], is_original: bool) -> str:
     """Return the text of START.md.
 
     Args:
-        home: The repository URL or `Origin` to install from.
+        origin: Where minilayup is installed from.
         notebooks: File names of the handout's notebooks.
         is_original: Whether they have the same exercises as the repository's.
     """
-    origin = to_origin(home)
     links = [f"* `{name}`: {format_open_links(name, origin, is_original)}" for name in notebooks]
     if origin.needs_upload:
         links.append(f"\nAlso upload `{origin.location}`: on Colab when the first cell asks, on Kaggle as an input.")
     return TEMPLATE.format(
         index=CPU_TORCH_INDEX,
-        requirement=format_requirement(origin),
+        requirement=origin.format_requirement("lab"),
         links="\n".join(links),
         limits=DEFAULT_LIMITS,
         size=MAX_NOTEBOOK_BYTES // 10**6,
     )
-
-
-def format_requirement(home: str | Origin) -> str:
-    """Return the pip requirement that installs minilayup and JupyterLab from a repository URL or `Origin`."""
-    return to_origin(home).format_requirement("lab")

@@ -69,10 +69,11 @@ def parse_label(name: str, is_folder: bool, is_in_canvas_download: bool = False)
             return Label(f"{match['name']} {match['id']}", file=match["file"] or name)
         return Label(match["name"], MOODLE, match["id"], match["file"] or name)
 
-    match = None if is_folder else CANVAS_NAME.fullmatch(name)
-    is_plausible = match and not LESSON_NAME.search(match["name"]) and not GENERIC_WORD.fullmatch(match["name"].lower())
-    if match and is_plausible and ("_" not in match["name"] or is_in_canvas_download):
-        return Label(match["name"], CANVAS, match["id"], match["file"] or match["page"], int(match["version"] or 0))
+    if not is_folder and (match := CANVAS_NAME.fullmatch(name)):
+        author = match["name"]
+        is_plausible = not LESSON_NAME.search(author) and not GENERIC_WORD.fullmatch(author.lower())
+        if is_plausible and ("_" not in author or is_in_canvas_download):
+            return Label(author, CANVAS, match["id"], match["file"] or match["page"], int(match["version"] or 0))
 
     return parse_plain_label(name, is_folder)
 

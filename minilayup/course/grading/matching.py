@@ -13,6 +13,7 @@ from .names import MAX_SUGGESTIONS, has_common_word
 from .participants import Participants
 from .records import StudentRecord, find_main_assignment
 from .resolutions import Resolutions, make_canvas_key, make_files_key, normalize_key
+from .text import drop_repeats
 
 AUXILIARY_FILE = re.compile(r"(?<!\.ipynb)\.(txt|md|csv|xlsx|ya?ml|log)$|^index\.html$", re.IGNORECASE)
 
@@ -161,8 +162,8 @@ class Matcher:
         exact = {match.student for match in matches if match.student and match.record.name in match.student.names}
         for match in matches:
             student = match.student
-            is_guess = student and match.evidence == "name" and match.record.name not in student.names
-            if student and is_guess and student in exact and not student.is_enrolled:
+            is_by_name = match.evidence == "name"
+            if is_by_name and student in exact and not student.is_enrolled and match.record.name not in student.names:
                 match.reject("another submission has exactly this student's name", [student], is_name_ambiguous=False)
 
         is_first = is_only_submission and not self.enrollment.students
@@ -272,7 +273,7 @@ class Matcher:
         return self._narrow(index.find(name), name) or index.find(f"{name} {record.number}")
 
     def _narrow(self, students: Iterable[Student], name: str) -> list[Student]:
-        students = list(dict.fromkeys(map(self.resolutions.resolve, students)))
+        students = drop_repeats(map(self.resolutions.resolve, students))
         if any(student.is_enrolled for student in students):
             return [student for student in students if student.is_enrolled or student in self._with_results]
         return [student for student in students if name in student.names] or students

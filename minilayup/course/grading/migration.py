@@ -19,7 +19,7 @@ from ..lesson import LESSONS
 from . import enrollment as enrollment_module
 from .enrollment import Enrollment, Student
 from .files import hash_files
-from .gradebook import Gradebook
+from .gradebook import Gradebook, explain_corruption
 from .labels import MOODLE
 from .matching import Matcher
 from .records import StudentRecord, join_assignment
@@ -28,7 +28,7 @@ from .roster import Entry, parse_roster
 from .roster_update import update_roster
 from .settings import Settings
 from .submissions import Submission
-from .text import Row
+from .text import Row, drop_repeats
 
 ROSTER_FILE = "roster.json"
 # The lessons of release ce1e980, whose grade books must not be regraded.
@@ -59,12 +59,10 @@ def open_enrollment(book: Gradebook) -> tuple[Enrollment, list[StudentRecord]]:
 
 def _read_stored_roster(file: Path) -> list[Entry]:
     """Read the roster of format 1, and parse its rows again because it does not say what kind of ID a number is."""
-    try:
+    with explain_corruption(repr(str(file)), "Delete it and pass --roster."):
         entries = [Entry(fields["name"], fields["number"], fields["row"]) for fields in json.loads(file.read_bytes())]
-    except (ValueError, TypeError, KeyError) as error:
-        raise ArgumentError(f"{str(file)!r} is corrupt ({error}). Delete it and pass --roster.") from None
 
-    header = list(dict.fromkeys(column for entry in entries for column in entry.row))
+    header = drop_repeats(column for entry in entries for column in entry.row)
     rows = [Row(line, [entry.row.get(column, "") for column in header]) for line, entry in enumerate(entries, start=2)]
     try:
         return (parse_roster(str(file), [Row(1, header), *rows]).entries if header else []) or entries

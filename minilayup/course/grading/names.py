@@ -10,6 +10,8 @@ from functools import lru_cache
 from statistics import multimode
 from typing import Generic, TypeVar
 
+from .text import drop_repeats
+
 MAX_WORDS = 16  # Only this many words of a name are compared.
 MAX_SUGGESTIONS = 5
 MAX_WORD_FREQUENCY = 50  # A word that more students share suggests none of them.
@@ -104,7 +106,7 @@ class NameIndex(Generic[T]):
 def _list_plain_spellings(words: Words) -> list[Words]:
     """Return the spellings without accents, such as "muller" and "mueller" for "müller"."""
     spellings = (words, [word.translate(DIGRAPHS) for word in words])
-    return list(dict.fromkeys(tuple(map(strip_accents, spelling)) for spelling in spellings))
+    return drop_repeats(tuple(map(strip_accents, spelling)) for spelling in spellings)
 
 
 def _make_keys(words: Words, is_query: bool) -> list[tuple[str, str]]:
@@ -121,4 +123,4 @@ def _make_keys(words: Words, is_query: bool) -> list[tuple[str, str]]:
 
 def _look_up(index: dict[tuple[str, str], dict[T, None]], spellings: Iterable[Words]) -> list[T]:
     keys = (key for words in spellings for key in _make_keys(words, is_query=True))
-    return list(dict.fromkeys(student for key in keys for student in index.get(key, ())))
+    return drop_repeats(student for key in keys for student in index.get(key, ()))

@@ -6,11 +6,12 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..lesson import LESSONS, Lesson, Numbers
+from ..lesson import LESSONS, Numbers
 from ..origin import Origin
 from .handout import EXPERIMENT, PROJECT, Files, write_new_files
-from .instructions import CPU_TORCH_INDEX, format_requirement
+from .instructions import CPU_TORCH_INDEX
 from .parameters import select_parameters
+from .records import list_graded_exercises
 
 DOCTEST = """\
 >>> import contextlib, io
@@ -21,27 +22,24 @@ DOCTEST = """\
 """
 
 
-def write_tests(
-    folder: str | Path, lessons: Sequence[str] = (), numbers: Numbers | None = None, home: str | Origin = ""
-) -> list[Path]:
+def write_tests(folder: Path, lessons: Sequence[str], numbers: Numbers, home: Origin) -> list[Path]:
     """Write one folder per lesson in which ``otter generate`` builds an autograder.zip, and return the folders.
 
     The tests are for the instructor, so ``folder`` must be outside the handout. See `handout.export` for the arguments.
     """
-    requirements = [f"--extra-index-url {CPU_TORCH_INDEX}", "torch", "torchvision", format_requirement(home)]
+    requirements = f"--extra-index-url {CPU_TORCH_INDEX}\ntorch\ntorchvision\n{home.format_requirement('lab')}\n"
     graded = [lesson for lesson in lessons or LESSONS if lesson not in (EXPERIMENT, PROJECT)]
     files: Files = {}
     for lesson in graded:
-        files[f"{lesson}/requirements.txt"] = ("\n".join(requirements) + "\n").encode()
-        overrides = select_parameters(numbers or {}, lesson)
-        for id, exercise in Lesson(lesson, numbers=overrides).exercises.items():
-            if exercise.graded:
-                name = id.replace(".", "_")
-                code = DOCTEST.format(lesson=lesson, numbers=json.dumps(overrides), id=id, answer=f"answer_{name}")
-                files[f"{lesson}/tests/q{name}.py"] = _format_test(f"q{name}", code).encode()
+        files[f"{lesson}/requirements.txt"] = requirements.encode()
+        overrides = select_parameters(numbers, lesson)
+        for id in list_graded_exercises(lesson):
+            name = id.replace(".", "_")
+            code = DOCTEST.format(lesson=lesson, numbers=json.dumps(overrides), id=id, answer=f"answer_{name}")
+            files[f"{lesson}/tests/q{name}.py"] = _format_test(f"q{name}", code).encode()
 
-    write_new_files(Path(folder), files)
-    return [Path(folder) / lesson for lesson in graded]
+    write_new_files(folder, files)
+    return [folder / lesson for lesson in graded]
 
 
 def _format_test(name: str, code: str) -> str:

@@ -13,7 +13,8 @@ from pathlib import Path
 
 from ...errors import ArgumentError, choose, number
 from ..exercise import Asked, Exercise
-from ..lesson import LESSONS, Lesson, Numbers
+from ..lesson import LESSONS, Numbers
+from .records import get_exercises
 from .text import read_bytes
 
 EXAMPLE = '{"04.1": {"lr": 0.04}}'
@@ -21,8 +22,7 @@ EXAMPLE = '{"04.1": {"lr": 0.04}}'
 
 def find_parameterized_exercises() -> dict[str, Exercise]:
     """Return the exercises that have adjustable parameters, by ID."""
-    exercises = (exercise for lesson in LESSONS for exercise in Lesson(lesson).exercises.values())
-    return {exercise.id: exercise for exercise in exercises if exercise.asked}
+    return {id: exercise for lesson in LESSONS for id, exercise in get_exercises(lesson).items() if exercise.asked}
 
 
 def get_default_parameters() -> Numbers:
@@ -30,7 +30,7 @@ def get_default_parameters() -> Numbers:
     return {id: exercise.asks for id, exercise in find_parameterized_exercises().items()}
 
 
-def read_parameters(file: str | Path) -> Numbers:
+def read_parameters(file: Path) -> Numbers:
     """Read exercise parameters from a JSON file such as ``{"04.1": {"lr": 0.04}}``.
 
     Raises:
@@ -38,7 +38,7 @@ def read_parameters(file: str | Path) -> Numbers:
             message suggests the closest match.
     """
     try:
-        parameters = json.loads(read_bytes(Path(file)))
+        parameters = json.loads(read_bytes(file))
     except UnicodeDecodeError:
         raise ArgumentError(f"{str(file)!r} is not a UTF-8 text file. Save it with the encoding UTF-8.") from None
     except json.JSONDecodeError as error:
@@ -103,12 +103,12 @@ def derive_parameters(key: str, student: str, lesson: str) -> Numbers:
         lesson: The lesson number, such as "04".
     """
     parameters: dict[str, dict[str, float]] = {}
-    for id, exercise in Lesson(lesson).exercises.items():
+    for id, exercise in get_exercises(lesson).items():
         # Existing handouts depend on this exact message. NFC unifies the two encodings of letters such as "ö".
         message = unicodedata.normalize("NFC", f"{id} {student}")
         entropy = int.from_bytes(hmac.digest(key.encode(), message.encode(), hashlib.sha256), "big")
-        for name in sorted(exercise.asked):
-            choices = (exercise.asked[name].own, *exercise.asked[name].others)
+        for name, parameter in sorted(exercise.asked.items()):
+            choices = (parameter.own, *parameter.others)
             entropy, index = divmod(entropy, len(choices))
             parameters.setdefault(id, {})[name] = choices[index]
     return parameters

@@ -62,7 +62,7 @@ class Resolutions:
     def __getitem__(self, key: str) -> Student | None:
         """Return the student that a key is assigned to, or None if it is to be ignored."""
         student = self._decisions[normalize_key(key)]
-        return None if student is None else self.resolve(student)
+        return student and self.resolve(student)
 
     def resolve(self, student: Student) -> Student:
         """Return the student that this one was merged into, or else this one."""

@@ -13,6 +13,7 @@ from .gradebook import Gradebook
 from .labels import CANVAS, MOODLE, format_label
 from .records import NO_SUBMISSION_NOTE, StudentRecord, list_lessons, split_assignment
 from .resolutions import Resolutions
+from .text import drop_repeats
 
 UNMATCHED_NOTE = "a submission that may be this student's has not been assigned yet"
 MAX_MOODLE_NAME_LENGTH = 45  # Leaves space in a file name for the participant number and Moodle's suffix.
@@ -102,7 +103,7 @@ class ClassResults:
     ) -> StudentRecord:
         books = [notebook for record in records for notebook in record.books]
         current = [record for index, record in enumerate(records) if not _is_resubmitted(record, records[index + 1 :])]
-        notes = list(dict.fromkeys(note for record in current for note in record.notes if note != NO_SUBMISSION_NOTE))
+        notes = drop_repeats(note for record in current for note in record.notes if note != NO_SUBMISSION_NOTE)
         if list_lessons(awaited) - {notebook.lesson for notebook in books}:
             notes.append(UNMATCHED_NOTE)
         if not books and not notes:

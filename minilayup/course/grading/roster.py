@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...errors import ArgumentError
 from ...experiments.comparison import format_count
-from .columns import NAME_ROLES, find_columns, parse_participant, score_header
+from .columns import NAME_ROLES, find_columns, has_names, list_unknown_columns, parse_participant, score_header
 from .file_names import make_unique, to_file_name
 from .names import split_plain_words, split_words
 from .text import Row, parse_table, read_text, to_printable
@@ -23,6 +23,7 @@ ID_SYSTEMS = {"canvas": "Canvas ID", "number": "student number", "email": "email
 PLACEHOLDERS = {"", "n a", "na", "none", "null", "nan", "tbd", "unknown"}
 DECORATION = re.compile(r"^\d{1,4}[.)]\s+|\s*<[^<>@]+@[^<>@]+>$")  # As in "1. Anna Berg <anna@example.org>".
 GROUPED_NUMBER = re.compile(r"([1-9]\d{0,2}([\s,.'’])\d{3}(?:\2\d{3})*)(?:[.,]00?)?")
+USER_NAME = re.compile(r"[^\W\d][\w.@-]{2,}")
 SUMMARY_WORDS = """
     total totals subtotal grand sum average mean median count number of class student students rows list roster
     participants group section summe gesamt gesamtergebnis insgesamt anzahl mittelwert durchschnitt teilnehmer
@@ -49,7 +50,12 @@ class Entry:
     row: dict[str, str]
     ids: dict[str, str] = field(default_factory=dict)
     participant: str = ""
-    aliases: tuple[str, ...] = ()
+    aliases: list[str] = field(default_factory=list)
+
+    @property
+    def any_id(self) -> str:
+        """The number, or else the most reliable ID, or ""."""
+        return self.number or next(iter(self.ids.values()), "")
 
     @property
     def seed(self) -> str:
@@ -113,8 +119,9 @@ def parse_roster(source: str, table: Sequence[Row]) -> Roster:
             skipped.append(f"Skipped line {row.line}, which is not a student: {first_cell[:40]!r}")
 
     _check_entries(source, entries, columns)
-    students = _add_user_names(_drop_duplicates(source, entries), header, columns)
-    if not any(role in columns for role in NAME_ROLES):
+    students = _drop_duplicates(source, entries)
+    _add_user_names(students, header, columns)
+    if not has_names(columns):
         _check_unnamed(source, students, header)
     layout = _describe_columns(header, columns) if table[0].line else "one name per line"
     return Roster(students, [f"Roster: {format_count(len(students), 'student')} in {source} ({layout})", *skipped])
@@ -160,7 +167,7 @@ def _parse_row(header: Sequence[str], cells: Sequence[str], columns: dict[str, l
     is_part = bool(first) != bool(last) and not set(split_words(first or last)) < set(split_words(name))
     if is_part or not name:
         name = ", ".join(filter(None, [last or name, first or name]))
-    aliases = (f"{name} {pick('middle name')}",) if pick("middle name") else ()
+    aliases = [f"{name} {middle}"] if (middle := pick("middle name")) else []
 
     ids = {system: re.sub(r"^(\d+)\.0$", r"\1", _ungroup(pick(system))) for system in ID_SYSTEMS if pick(system)}
     participant = parse_participant(pick("participant"))
@@ -181,7 +188,7 @@ def _is_student(entry: Entry, first_cell: str, columns: dict[str, list[int]]) ->
         words = {word for word in split_plain_words(text) if len(word) > 1 and not word.isdigit()}
         if words and words.issubset(SUMMARY_WORDS):
             return False
-    if entry.name == entry.number and any(role in columns for role in NAME_ROLES):
+    if entry.name == entry.number and has_names(columns):
         return False
     return bool(entry.ids) or not re.search(r":|^#|\b20\d\d\b", entry.name)
 
@@ -207,15 +214,15 @@ def _check_entries(source: str, entries: dict[int, Entry], columns: dict[str, li
 
 def _drop_duplicates(source: str, entries: dict[int, Entry]) -> list[Entry]:
     """Keep the first of several rows for one student, such as one per section."""
-    first_lines: dict[tuple[str, str], int] = {}
+    first_lines: dict[tuple[str, ...], int] = {}
     kept = []
     for line, entry in entries.items():
-        id = normalize_id(entry.number or next(iter(entry.ids.values()), ""))
-        name = " ".join(sorted(split_words(entry.name)))
-        first_line = first_lines.setdefault((id, "" if entry.number else name), line) if id else line
+        id = normalize_id(entry.any_id)
+        name = sorted(split_words(entry.name))
+        first_line = first_lines.setdefault((id,) if entry.number else (id, *name), line) if id else line
         if first_line == line:
             kept.append(entry)
-        elif name != " ".join(sorted(split_words(entries[first_line].name))):
+        elif name != sorted(split_words(entries[first_line].name)):
             raise ArgumentError(
                 f"Lines {first_line} and {line} of the roster {source!r} have the same number {entry.number!r}, but "
                 "different names. Correct the number or delete it."
@@ -229,21 +236,16 @@ def _drop_duplicates(source: str, entries: dict[int, Entry]) -> list[Entry]:
     return kept
 
 
-def _add_user_names(entries: list[Entry], header: Sequence[str], columns: dict[str, list[int]]) -> list[Entry]:
+def _add_user_names(entries: list[Entry], header: Sequence[str], columns: dict[str, list[int]]) -> None:
     """Add aliases from further ID columns, and from other columns that have a different word for most students."""
-    recognized = {index for group in columns.values() for index in group}
-    user_columns = [header[index] for system in ID_SYSTEMS for index in columns.get(system, [])[1:]]
-    for column in (column for index, column in enumerate(header) if index not in recognized):
-        values = [entry.row[column].strip() for entry in entries if entry.row[column].strip()]
+    indices = [index for system in ID_SYSTEMS for index in columns.get(system, [])[1:]]
+    for index in list_unknown_columns(header, columns):
+        values = [value for entry in entries if (value := entry.row[header[index]].strip())]
         is_distinct = len(set(values)) == len(values) and 2 * len(values) >= len(entries)
-        if is_distinct and all(re.fullmatch(r"[^\W\d][\w.@-]{2,}", value) for value in values):
-            user_columns.append(column)
-    return [
-        replace(
-            entry, aliases=(*entry.aliases, *filter(None, (_unquote(entry.row[column]) for column in user_columns)))
-        )
-        for entry in entries
-    ]
+        if is_distinct and all(map(USER_NAME.fullmatch, values)):
+            indices.append(index)
+    for entry in entries:
+        entry.aliases.extend(filter(None, (_unquote(entry.row[header[index]]) for index in indices)))
 
 
 def _check_unnamed(source: str, entries: Sequence[Entry], header: Sequence[str]) -> None:
@@ -288,5 +290,4 @@ def normalize_id(id: str) -> str:
 
 def make_folder_names(students: Sequence[Entry]) -> list[str]:
     """Return a unique folder name for each student that is also valid on Windows."""
-    labels = (f"{student.name} {student.number or next(iter(student.ids.values()), '')}" for student in students)
-    return make_unique(map(to_file_name, labels))
+    return make_unique(to_file_name(f"{student.name} {student.any_id}") for student in students)

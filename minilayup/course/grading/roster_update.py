@@ -10,6 +10,7 @@ from .enrollment import Enrollment, Student, make_id
 from .labels import CANVAS
 from .names import has_common_word
 from .roster import ID_SYSTEMS, Entry, normalize_id
+from .text import drop_repeats
 
 
 @dataclass
@@ -19,13 +20,13 @@ class RosterUpdate:
     Attributes:
         joined: The students who are new.
         left: The students who are no longer listed. They keep their points.
-        renamed: The previous and the current name of each student whose name has changed.
+        renamed: The changes of name, as in "Anna Berg to Anna Neu".
         worksheet: For a Moodle worksheet, the student ID for each participant number that is certain.
     """
 
     joined: list[Student] = field(default_factory=list)
     left: list[Student] = field(default_factory=list)
-    renamed: list[tuple[str, str]] = field(default_factory=list)
+    renamed: list[str] = field(default_factory=list)
     worksheet: dict[str, str] = field(default_factory=dict)
 
 
@@ -58,11 +59,11 @@ def update_roster(enrollment: Enrollment, entries: Sequence[Entry], assignment: 
         student = linker.links.get(index)
         if student is None:
             # The handout of a namesake without an ID may be this student's.
-            seeds = dict.fromkeys(seed for other in linker.named[index] if not other.ids for seed in other.seeds)
-            student = Student(make_id(), entry.name, seeds=list(seeds))
+            seeds = drop_repeats(seed for other in linker.named[index] if not other.ids for seed in other.seeds)
+            student = Student(make_id(), entry.name, seeds=seeds)
             update.joined.append(student)
         elif student not in linker.named[index] and student.is_enrolled:
-            update.renamed.append((student.name, entry.name))
+            update.renamed.append(f"{student.name} to {entry.name}")
         student.update(entry)
         enrolled.append(student)
         if entry.participant:

@@ -65,9 +65,9 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
     with ThreadPoolExecutor(settings.jobs or _count_default_jobs()) as pool:
         try:
             futures = [pool.submit(grader.grade, job) for job in jobs]
-            for completed, future in enumerate(iter_completed(futures), start=1):
+            for future in iter_completed(futures):
                 records.append(history.add(future.result(), settings.again))
-                on_graded(records[-1], len(futures) - completed)
+                on_graded(records[-1], len(futures) - len(records))
         except BaseException:  # Includes Ctrl-C. Saved records remain, so the same call resumes later.
             grader.stop.set()
             pool.shutdown(wait=False, cancel_futures=True)
@@ -237,7 +237,8 @@ class _Grader:
                 except SetupFailed as error:
                     self.setup_failures[notebook.lesson].append(str(error))
                     raise
-                file, origin = to_printable(notebook.file.name), to_printable(notebook.origin)
+                file = to_printable(notebook.file.name)
+                origin = to_printable(notebook.origin)
                 notes = notebook.notes + judgment.notes + list_doubts(notebook, judgment)
                 results.append(GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=origin))
         self.setup_failures[notebook.lesson] = []  # Other threads may still be reading the old list.

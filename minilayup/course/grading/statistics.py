@@ -77,7 +77,7 @@ def _plot_points(records: Sequence[StudentRecord], lessons: Mapping[str, int]) -
     counts = Counter(record.points(lessons) for record in records)
 
     with plotting.use_style():
-        figure = plotting.canvas(7.2, 2.4)
+        figure = plotting.canvas(height=2.4)
         axes = figure.subplots()
         bars = axes.bar(totals, [counts[total] for total in totals], color=plotting.COLORS[0])
         axes.bar_label(bars, [str(counts[total] or "") for total in totals])
@@ -97,16 +97,14 @@ def _plot_hints(misconceptions: Sequence[Misconception]) -> str:
     counts = [item.students for item in misconceptions]
 
     with plotting.use_style():
-        figure = plotting.canvas(7.2, 0.6 + 0.46 * len(counts))
+        figure = plotting.canvas(height=0.6 + 0.46 * len(counts))
         axes = figure.subplots()
         bars = axes.barh(range(len(counts)), counts, color=plotting.COLORS[1], height=0.3)
         axes.bar_label(bars, padding=3)
         for index, label in enumerate(labels):
             axes.annotate(label, (0, index - 0.24), va="bottom", parse_math=False)
-        for side in ("left", "bottom"):
-            axes.spines[side].set_visible(False)
-        axes.set(title=title, xticks=[], yticks=[])
-        axes.set_ylim(len(counts) - 0.7, -0.9)
+        axes.spines[["left", "bottom"]].set_visible(False)
+        axes.set(title=title, xticks=[], yticks=[], ylim=(len(counts) - 0.7, -0.9))
         figure.set_layout_engine("constrained")
 
     description = "; ".join(f"{label}: {count}" for label, count in zip(labels, counts))

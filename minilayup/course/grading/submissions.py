@@ -7,7 +7,7 @@ import zipfile
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -37,9 +37,9 @@ class Submission:
 
     student: str
     name: str
-    number: str = ""
-    platform: str = ""
-    paths: list[Path] = field(default_factory=list)
+    number: str
+    platform: str
+    paths: list[Path]
 
     def list_files(self) -> tuple[list[tuple[str, Path]], list[str]]:
         """Return each submitted file after its name, and the names of the links and special files that were skipped.
@@ -118,7 +118,7 @@ class _Scanner:
                 unnamed.append(path)
             else:
                 key = (label.platform, label.number, label.name)
-                named.setdefault(key, _make_submission(path, label)).paths.append(path)
+                named.setdefault(key, _make_submission(path, label, [])).paths.append(path)
         return self._assign_to_folder(folder, [*named.values(), *enclosed], unnamed, is_top=depth == 0)
 
     def _read_labels(self, folder: Path) -> dict[Path, Label]:
@@ -182,23 +182,23 @@ class _Scanner:
             return is_student or not submission.may_have_notebook()
 
         others = [submission for submission in named if not is_attachment(submission)]
-        separate = [Submission(to_printable(path.name), "", paths=[path]) for path in unnamed]
+        separate = [
+            Submission(to_printable(path.name), name="", number="", platform="", paths=[path]) for path in unnamed
+        ]
         is_class = bool(others) or is_generic(label.name) or (is_top and not is_full_name(label.name))
         if (is_student and others) or (not is_student and is_class and _has_repeats(separate)):
             return named + separate
 
-        submission = _make_submission(folder, label)
         if others:
-            submission.paths = unnamed
-            return [*named, submission]
-        submission.paths = sorted([*unnamed, *(path for attachment in named for path in attachment.paths)])
-        return [submission] if submission.paths else []
+            return [*named, _make_submission(folder, label, unnamed)]
+        paths = sorted([*unnamed, *(path for attachment in named for path in attachment.paths)])
+        return [_make_submission(folder, label, paths)] if paths else []
 
 
-def _make_submission(path: Path, label: Label) -> Submission:
-    """Return a submission without files for the author that a label names."""
+def _make_submission(path: Path, label: Label, paths: list[Path]) -> Submission:
+    """Return a submission of ``paths`` by the author that the label of ``path`` names."""
     name = label.name if label.platform else label.name or to_printable(path.name)
-    return Submission(format_label(name, label.platform, label.number), name, label.number, label.platform)
+    return Submission(format_label(name, label.platform, label.number), name, label.number, label.platform, paths)
 
 
 def _is_hidden(path: Path) -> bool:

@@ -40,7 +40,7 @@ def describe_matches(download: Download, book: Gradebook, roster: Roster | None)
         lessons = download.lessons
         authors = {match.student for match in matches}
         authors |= {download.resolutions.find_author(record) for record in book if lessons.intersection(record.best)}
-        missing = [str(student) for student in enrollment.enrolled if student not in authors]
+        missing = [student for student in enrollment.enrolled if student not in authors]
         yield from _list("Missing", missing) if missing else ["Missing: none"]
 
     unmatched = [match for match in matches if match.reason]
@@ -60,9 +60,9 @@ def _describe_roster(download: Download, roster: Roster | None) -> Iterator[str]
 
     update = download.update
     yield "\n  ".join(roster.summary)
-    yield from _list("  Renamed", [f"{old} to {new}" for old, new in update.renamed])
-    yield from _list("  Added", map(str, update.joined))
-    yield from _list("  No longer listed", map(str, update.left))
+    yield from _list("  Renamed", update.renamed)
+    yield from _list("  Added", update.joined)
+    yield from _list("  No longer listed", update.left)
     if update.joined and update.left:
         yield (
             f"  If one of them is the same student as before, add a row to {download.resolutions.file} "
@@ -147,12 +147,12 @@ def describe_wrong_maximum(
         )
 
 
-def _list(title: str, items: Iterable[str], fix: str = "") -> Iterator[str]:
+def _list(title: str, items: Iterable[object], fix: str = "") -> Iterator[str]:
     """Yield a line that counts and lists the items, and one with the fix, unless there are no items."""
-    items = list(items)
-    if items:
-        is_cut = len(items) > MAX_LISTED and not fix
-        shown = [*items[:MAX_LISTED], f"and {len(items) - MAX_LISTED} more"] if is_cut else items
-        yield f"{title} ({len(items)}): {'; '.join(shown)}"
+    texts = list(map(str, items))
+    if texts:
+        is_cut = len(texts) > MAX_LISTED and not fix
+        shown = [*texts[:MAX_LISTED], f"and {len(texts) - MAX_LISTED} more"] if is_cut else texts
+        yield f"{title} ({len(texts)}): {'; '.join(shown)}"
         if fix:
             yield f"  {fix}"

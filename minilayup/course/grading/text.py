@@ -5,10 +5,11 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from ...errors import ArgumentError
 
@@ -17,6 +18,8 @@ DELIMITERS = ",;\t|"
 HEADER_SEARCH_ROWS = 20  # Title rows may precede the header.
 # Control characters other than tab and newline, and the surrogates that stand for undecodable bytes in file names.
 UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -35,6 +38,11 @@ class Row:
 def to_printable(text: str) -> str:
     """Replace the characters that cannot be encoded or that would control a terminal."""
     return UNPRINTABLE.sub("\ufffd", text)
+
+
+def drop_repeats(items: Iterable[T]) -> list[T]:
+    """Return the first occurrence of each item, in order."""
+    return list(dict.fromkeys(items))
 
 
 def read_text(file: Path) -> str:
@@ -71,22 +79,15 @@ def parse_table(file: Path, text: str, score: Callable[[list[Row]], int]) -> lis
     Args:
         file: The file that the text came from, for error messages.
         text: The file's content.
-        score: Given a row and the next one, returns the number of columns recognized if the first is the header. The
-            delimiter and the row with the highest score are used.
+        score: Returns the number of columns recognized if the first of some rows is the header. The delimiter and
+            the row with the highest score are used.
 
     Raises:
         ArgumentError: If the text is not CSV.
     """
-    best: list[Row] = []
-    best_score = (0, 0)
-    for delimiter in DELIMITERS:
-        rows = _split_rows(file, text, delimiter)
-        for index, row in enumerate(rows[:HEADER_SEARCH_ROWS]):
-            num_recognized = score(rows[index : index + 2])
-            if num_recognized and (num_recognized, len(row.cells)) > best_score:
-                best = rows[index:]
-                best_score = (num_recognized, len(row.cells))
-    return best
+    splits = [_split_rows(file, text, delimiter) for delimiter in DELIMITERS]
+    tables = [rows[index:] for rows in splits for index in range(len(rows))[:HEADER_SEARCH_ROWS]]
+    return max(filter(score, tables), key=lambda table: (score(table), len(table[0].cells)), default=[])
 
 
 def _split_rows(file: Path, text: str, delimiter: str) -> list[Row]:

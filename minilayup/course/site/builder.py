@@ -95,8 +95,7 @@ def build(
     """
     origin = to_origin(home)
     is_original = notebooks is None
-    if notebooks is None:
-        notebooks = shipped_notebooks()
+    notebooks = notebooks or shipped_notebooks()
     files = sorted(notebooks.glob("*.ipynb"))
     if not files:
         raise ArgumentError(f"{str(notebooks)!r} contains no notebooks. Choose a folder with .ipynb files.")
@@ -116,8 +115,8 @@ def build(
     pages = {"index.html": render_index(lessons, origin.website, has_glossary)}
     assets = {"site.css": FOLDER / "site.css"}
     if any(lesson.has_formulas for lesson in lessons):
-        math_files = [FOLDER / "math.js", *FOLDER.glob("katex/katex.*"), *FOLDER.glob("katex/fonts/*")]
-        assets |= {file.relative_to(FOLDER).as_posix(): file for file in [*math_files, FOLDER / "katex" / "LICENSE"]}
+        for pattern in ("math.js", "katex/katex.*", "katex/fonts/*", "katex/LICENSE"):
+            assets |= {file.relative_to(FOLDER).as_posix(): file for file in FOLDER.glob(pattern)}
     for previous, lesson, following in zip([None, *lessons], lessons, [*lessons[1:], None]):
         pages[lesson.file] = render_lesson(lesson, previous, following)
         assets.update(lesson.images)
@@ -212,7 +211,7 @@ def _render_cells(
 ) -> Iterator[str]:
     """Yield the HTML for a notebook's cells, and set the page's title and description from the first cell."""
     cell_figures = [_create_figure(cell.text) if cell.type == "code" else None for cell in cells]
-    first_figure = next(filter(None, cell_figures), None)
+    has_figure = any(cell_figures)
     lesson.has_timeline = any(isinstance(figure, LayUpTimeline) for figure in cell_figures)
     deferred_setup = ""  # The setup cell moves below the first figure, so that readers reach the figure sooner.
     needs_exercise_notice = True
@@ -224,16 +223,16 @@ def _render_cells(
 
     for index, (cell, figure) in enumerate(zip(cells, cell_figures)):
         text = cell.text
-        is_after_figure = any(cell_figures[:index])
+        is_before_figure = has_figure and not any(cell_figures[:index])
 
         if cell.type == "markdown":
-            if index == 0 and first_figure:  # The figure makes its preview image redundant.
+            if index == 0 and has_figure:  # The figure makes its preview image redundant.
                 text = PREVIEW_IMAGE.sub("", text, count=1)
 
             markup, tokens = render_markdown(text, resolve)
             if index == 0:
                 markup = _set_metadata(lesson, tokens) + DURATION.sub(r'<p class="cost">\1</p>', markup)
-            if deferred_setup and is_after_figure and not text.lstrip().startswith("<details"):
+            if deferred_setup and not is_before_figure and not text.lstrip().startswith("<details"):
                 yield deferred_setup
                 deferred_setup = ""
             yield markup
@@ -241,7 +240,7 @@ def _render_cells(
             continue
         elif figure is not None:
             yield render_figure(figure, f"figure-{index}")
-        elif first_figure and not (is_after_figure or deferred_setup) and cell.is_setup:
+        elif is_before_figure and not deferred_setup and cell.is_setup:
             deferred_setup = COLLAPSED_SETUP.format(render_code(text))
         elif CHECK_CALL.match(text):
             if needs_exercise_notice:
@@ -258,7 +257,7 @@ def _render_cells(
             yield render_code(text)
             if markup := render_outputs(outputs[index], resolve):
                 # Output above the first figure could give away the answer to its question.
-                yield COLLAPSED_OUTPUT.format(markup) if first_figure and not is_after_figure else markup
+                yield COLLAPSED_OUTPUT.format(markup) if is_before_figure else markup
 
     yield deferred_setup
 
@@ -269,11 +268,8 @@ def _set_metadata(lesson: LessonPage, tokens: Sequence[Token]) -> str:
     Returns:
         An ``<h1>`` element made from the file name if the Markdown has no heading, and "" otherwise.
     """
-    blocks = [
-        (opening.type, extract_text(content)) for opening, content in pairwise(tokens) if content.type == "inline"
-    ]
-    headings = [text for block_type, text in blocks if block_type == "heading_open"]
-    paragraphs = [text for block_type, text in blocks if block_type == "paragraph_open"]
+    headings = [extract_text(text) for opening, text in pairwise(tokens) if opening.type == "heading_open"]
+    paragraphs = [extract_text(text) for opening, text in pairwise(tokens) if opening.type == "paragraph_open"]
 
     lesson.title = headings[0] if headings else Path(lesson.file).stem.replace("_", " ")
     lesson.description = _extract_question(" ".join(paragraphs))

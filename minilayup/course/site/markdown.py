@@ -29,11 +29,10 @@ def render_markdown(text: str, resolve: LinkResolver) -> tuple[str, list[Token]]
     parser.add_render_rule("html_block", _render_html_block)
 
     tokens = parser.parse(_protect_table_formulas(COMMENT.sub("", text), parser))
-    for token, heading in pairwise(tokens):
-        if token.type == "heading_open":
-            token.attrSet("id", heading.content.replace(" ", "-"))  # The same anchor as in Jupyter.
-    for token in tokens:
-        _restore_dollars_in_code(token.children or [])
+    for opening, token in pairwise(tokens):  # Text always follows the tag that opens its block.
+        if opening.type == "heading_open":
+            opening.attrSet("id", token.content.replace(" ", "-"))  # The same anchor as in Jupyter.
+        _restore_dollars_in_code(token)
         for child in token.children or []:
             if child.type == "text":
                 child.content = protect_units(child.content)
@@ -56,11 +55,6 @@ def render_code(text: str) -> str:
     return f"<pre><code>{highlight(text, PythonLexer(), HtmlFormatter(nowrap=True))}</code></pre>\n"
 
 
-def render_formula(latex: str, mode: str = "inline") -> str:
-    """Mark LaTeX as an "inline" or "display" formula for ``math.js`` to typeset."""
-    return f'{FORMULA_START}{mode}">{html.escape(latex.strip())}</span>'
-
-
 def _highlight_fence(text: str, language: str, _: str) -> str:
     """Highlight a fenced Python block. For other blocks, return "" so that markdown-it renders them plainly."""
     return render_code(text) if language in ("py", "python") else ""
@@ -74,8 +68,9 @@ def _enable_formulas(parser: MarkdownIt) -> None:
 
 
 def _render_formula(renderer: object, tokens: Sequence[Token], index: int, *_: object) -> str:
+    """Mark LaTeX as an "inline" or "display" formula for ``math.js`` to typeset."""
     token = tokens[index]
-    return render_formula(token.content, FORMULA_MODES[token.type])
+    return f'{FORMULA_START}{FORMULA_MODES[token.type]}">{html.escape(token.content.strip())}</span>'
 
 
 def _render_html_block(renderer: object, tokens: Sequence[Token], index: int, *_: object) -> str:
@@ -87,14 +82,14 @@ def _render_html_block(renderer: object, tokens: Sequence[Token], index: int, *_
     parser = MarkdownIt("zero", {"html": True}).enable(["html_inline", "entity"])
     _enable_formulas(parser)
     inline_tokens = parser.parseInline(content)
-    _restore_dollars_in_code(inline_tokens[0].children or [])
+    _restore_dollars_in_code(inline_tokens[0])
     return str(parser.renderer.render(inline_tokens, parser.options, {}))
 
 
-def _restore_dollars_in_code(tokens: Sequence[Token]) -> None:
+def _restore_dollars_in_code(inline: Token) -> None:
     """Turn the formulas within raw ``<code>`` and ``<pre>`` elements back into text, in place."""
     depth = 0
-    for token in tokens:
+    for token in inline.children or []:
         if token.type == "html_inline":
             depth += token.content.startswith(("<code", "<pre")) - token.content.startswith(("</code", "</pre"))
         elif depth > 0 and token.type in FORMULA_MODES:

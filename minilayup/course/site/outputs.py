@@ -31,18 +31,12 @@ def run_notebook(file: Path, cells: Sequence[dict[str, Any]]) -> list[list[Outpu
         from jupyter_client.kernelspec import NoSuchKernel
         from nbclient import NotebookClient
         from nbclient.exceptions import CellExecutionError, DeadKernelError
-        from nbformat import NotebookNode
+        from nbformat import from_dict
     except ImportError as error:
         raise ArgumentError(f"The package {error.name} is missing. Run: pip install jupyterlab") from None
 
-    make_node: Any = NotebookNode  # NotebookNode has no type annotations.
-    notebook = make_node(metadata=make_node(), cells=[])
-    for cell in cells:
-        metadata = make_node(cell.get("metadata", {}))  # A tag in it can mark a cell that is expected to fail.
-        notebook.cells.append(
-            make_node(cell_type=cell["cell_type"], source=source(cell), metadata=metadata, outputs=[])
-        )
-
+    fresh = [{"metadata": {}, **cell, "source": source(cell), "outputs": []} for cell in cells]
+    notebook = from_dict({"metadata": {}, "cells": fresh})
     client = NotebookClient(
         notebook,
         timeout=None,

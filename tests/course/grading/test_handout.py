@@ -31,6 +31,7 @@ from minilayup.course.grading.parameters import (
 )
 from minilayup.course.lesson import LESSONS
 from minilayup.course.notebook import source
+from minilayup.course.origin import Origin
 
 HOME = "https://github.com/somebody/minilayup"
 INSTALLATION = (Path(__file__).parents[3] / "docs" / "installation.md").read_text("utf-8")
@@ -193,7 +194,7 @@ def test_check_suppresses_stderr_under_nbgrader(monkeypatch, capsys):
 
 
 def test_otter_tests_use_handout_parameters(tmp_path):
-    (folder,) = write_tests(tmp_path, ["04"], {"04.1": {"lr": 0.04}}, HOME)
+    (folder,) = write_tests(tmp_path, ["04"], {"04.1": {"lr": 0.04}}, Origin(HOME))
     assert sorted(file.name for file in folder.rglob("*.py")) == ["q04_1.py", "q04_2.py", "q04_4.py"]
     assert f"minilayup[lab] @ {HOME}/archive/HEAD.zip\n" in (folder / "requirements.txt").read_text("utf-8")
     assert run_otter_test(folder / "tests" / "q04_1.py", answer_04_1=10) == ""
@@ -201,7 +202,7 @@ def test_otter_tests_use_handout_parameters(tmp_path):
 
 
 def test_otter_test_passes_an_answer_that_prints(tmp_path):
-    (folder,) = write_tests(tmp_path, ["04"], None, HOME)
+    (folder,) = write_tests(tmp_path, ["04"], {}, Origin(HOME))
     solution = runpy.run_path(shipped_notebooks() / "solutions" / "lesson_04.py")["answer_04_4"]
 
     def answer(*arguments, **options):

@@ -19,6 +19,7 @@ from minilayup.course.bundled import shipped_notebooks
 from minilayup.course.grading.handout import export
 from minilayup.course.grading.otter import write_tests
 from minilayup.course.notebook import source
+from minilayup.course.origin import Origin
 
 # The first run installs the graders.
 pytestmark = [pytest.mark.grading, pytest.mark.exhaustive, pytest.mark.timeout(900)]
@@ -121,7 +122,7 @@ def test_nbgrader_awards_expected_points(run_grader, tmp_path):
 
 def test_otter_awards_expected_points(run_grader, tmp_path):
     export(tmp_path / "handout", ["04"], NUMBERS)
-    (tests,) = write_tests(tmp_path / "otter", ["04"], NUMBERS)
+    (tests,) = write_tests(tmp_path / "otter", ["04"], NUMBERS, Origin())
     run_grader(tests, "otter", "generate")
     for student, (answers, points) in make_students().items():
         notebook = tmp_path / student / NOTEBOOK
