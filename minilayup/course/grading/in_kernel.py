@@ -13,7 +13,7 @@ import json
 import sys
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from IPython.core.getipython import get_ipython
 
@@ -51,7 +51,7 @@ class AnswerCollector:
         self.copies: dict[str, Any] = {}
         self.passed: set[str] = set()
 
-        self.shell: Any = get_ipython()
+        self.shell = cast(Any, get_ipython())
         self.shell.answers = self
         self.shell.run_line_magic("xmode", "Minimal")  # Full tracebacks are slow to format and are never shown.
         self.shell.events.register("post_run_cell", self.on_cell_finished)

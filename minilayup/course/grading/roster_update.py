@@ -51,8 +51,8 @@ def update_roster(enrollment: Enrollment, entries: Sequence[Entry], assignment: 
     enrolled: list[Student] = []
     for index, entry in enumerate(entries):
         if namesakes := linker.undecided.get(index):
-            for student in namesakes:
-                student.add_seeds(entry)
+            for namesake in namesakes:
+                namesake.add_seeds(entry)
             enrolled += namesakes
             continue
 
