@@ -43,7 +43,7 @@ class AnswerCollector:
 
     def __init__(self, lesson: str, folder: str, numbers: Numbers | None) -> None:
         self.lesson = Lesson(lesson, numbers=numbers)
-        self.folder = folder
+        self.folder = Path(folder)
         self.enforce_parameters = numbers is not None
         self.from_variables: dict[str, Any] = {}
         self.from_checks: dict[str, Any] = {}
@@ -115,7 +115,7 @@ class AnswerCollector:
         self._write(id, verdict)
 
     def _write(self, id: str, verdict: Verdict) -> None:
-        write_atomically(Path(self.folder, f"{id}.json"), json.dumps(asdict(verdict)).encode())
+        write_atomically(self.folder / f"{id}.json", json.dumps(asdict(verdict)).encode())
 
 
 def _is_modified(answer: Any, copy: Any) -> bool:
