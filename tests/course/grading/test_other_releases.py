@@ -81,6 +81,6 @@ class TestInKernel:
             course.grade("in")
         course.put("in/ben/06.ipynb", json.dumps({"cells": cells}))
 
-        for options, count in ((["--again"], 2), ([], 1)):  # Only --again runs a notebook that has all points.
-            assert course.grade("in", *options, exit_code=1).count("Grade it with minilayup 0.12.3") == count
+        for options in (["--again"], []):  # The regrade stays open, although the earlier result has all points.
+            assert course.grade("in", *options, exit_code=1).count("Grade it with minilayup 0.12.3") == 2
             assert course.points() == [("ann", "2"), ("ben", "")]
