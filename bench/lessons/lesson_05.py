@@ -29,6 +29,7 @@ from minilayup.experiments.footprint import gradient_memory
 from minilayup.experiments.measure import ages
 from minilayup.host.process_state import seeded
 from minilayup.methods import SGD, Hogwild, Method
+from minilayup.weights.hooks import Gradients
 from minilayup.weights.replica import trainable
 
 UPDATES = ("block", "layer")
@@ -78,11 +79,16 @@ def measure_memory(task: lu.Task) -> dict[str, Any]:
     """Measure the peak bytes of completed gradients, and find the largest layer and the first and last to be ready."""
     batch = task.train.batch(torch.arange(4))
     peaks = {}
-    order = []
     for update in UPDATES:
         model = task.model()
-        peaks[update], events = gradient_memory(model, task.loss(model, batch), update)
-        order = [name for name, event, _ in events if event == "ready"]
+        peaks[update] = gradient_memory(model, task.loss(model, batch), update)
+
+    model = task.model()
+    names, _, leaves = map(list, zip(*trainable(model)))
+    order = []
+    gradients = Gradients(leaves, names, lambda index: order.append(names[index]), lambda index, grads: None)
+    task.loss(model, batch).backward()
+    gradients.finish()
 
     sizes = {name: sum(p.nbytes for p in parameters) for name, _, parameters in trainable(task.model())}
     return {

@@ -9,6 +9,8 @@ from __future__ import annotations
 import copy
 import math
 import time
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -19,7 +21,7 @@ from minilayup import rules
 from minilayup.data.sampler import Stream
 from minilayup.errors import positive_int
 from minilayup.experiments.flops import count_flops
-from minilayup.experiments.footprint import live_activations
+from minilayup.experiments.footprint import Live, live_activations
 from minilayup.runtime import costs
 from minilayup.task import Task
 from minilayup.weights.replica import trainable
@@ -64,15 +66,15 @@ def measure_step(
     measured = sorted((costs.measure(task, network, data, layers, repeats) for _ in range(rounds)), key=_total_seconds)
     kept = sorted(measured[: math.ceil(rounds / 2)], key=_beta)
     median_round = kept[len(kept) // 2]
-    profiles = [live_activations(task, network, data, layers) for _ in range(3)]
-    live = min(profiles, key=lambda profile: max(timestamp for _, timestamp in profile.marks))
+    profiles = [_mark_layers(task, network, data, layers) for _ in range(3)]
+    marks, live = min(profiles, key=lambda profile: max(timestamp for _, timestamp in profile[0]))
     update = _time_updates(network, layers, repeats)
 
     # Lay the layers out end to end in execution order. Layer -1 marks the end of the forward pass.
-    boundary = [layer for layer, _ in live.marks].index(-1)
-    _, forward_end = live.marks[boundary]
-    forward_marks = live.marks[:boundary]
-    backward_ends = dict(live.marks[boundary + 1 :])
+    boundary = [layer for layer, _ in marks].index(-1)
+    _, forward_end = marks[boundary]
+    forward_marks = marks[:boundary]
+    backward_ends = dict(marks[boundary + 1 :])
     order = {
         "forward": list(dict(forward_marks)),
         "backward": list(backward_ends),
@@ -136,6 +138,32 @@ def _beta(times: dict[str, list[float]]) -> float:
 
 def _to_ms(seconds: float) -> float:
     return round(1e3 * float(seconds), 4)
+
+
+def _mark_layers(
+    task: Task, network: nn.Module, data: Any, layers: str | list[str]
+) -> tuple[list[tuple[int, float]], Live]:
+    """Count the activations of one step, and record when it reaches each layer.
+
+    Returns:
+        The marks and the activation memory. The marks are ``(layer, seconds)`` at the start of each layer's forward
+        pass, then ``(-1, seconds)`` at the end of the forward pass, then ``(layer, seconds)`` for each gradient.
+    """
+    marks = []
+
+    def mark(layer: int, *_: object) -> None:
+        marks.append((layer, time.perf_counter()))
+
+    def compute_loss(model: nn.Module, batch: Any) -> torch.Tensor:
+        for index, (_, module, parameters) in enumerate(trainable(model, layers)):  # The model is a copy.
+            module.register_forward_pre_hook(partial(mark, index))
+            for parameter in parameters:
+                parameter.register_post_accumulate_grad_hook(partial(mark, index))
+        loss = task.loss(model, batch)
+        mark(-1)
+        return loss
+
+    return marks, live_activations(replace(task, loss=compute_loss), network, data)
 
 
 def _time_updates(model: nn.Module, layers: str | list[str], repeats: int) -> list[float]:

@@ -9,12 +9,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import partial
+from itertools import accumulate
 from typing import Any
-from weakref import ref
+from weakref import finalize, ref
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, UntypedStorage, nn
 from torch.autograd.graph import saved_tensors_hooks
 
 from ..data.batches import get_nbytes, tensors
@@ -36,12 +36,9 @@ class Live:
     """A timeline of the activation memory that autograd held during one forward and backward pass.
 
     Attributes:
-        marks: ``(layer, seconds)`` at the start of each layer's forward pass, then ``(-1, seconds)`` at the end of the
-            forward pass, then ``(layer, seconds)`` as gradients become ready.
         changes: ``(seconds, bytes held)`` after each change.
     """
 
-    marks: list[tuple[int, float]]
     changes: list[tuple[float, int]]
 
     @property
@@ -53,9 +50,9 @@ class Live:
 class Saved:
     """A counter of the bytes that autograd currently holds for backward passes.
 
-    A saved-tensor hook wraps each tensor that autograd saves. Autograd releases the wrapper once it has differentiated
-    the operation, and the wrapper's destructor updates the count. Storage that several tensors share counts once, until
-    the last of them is released.
+    A saved-tensor hook gives autograd an alias of each tensor that it saves. Autograd releases the alias once it has
+    differentiated the operation, which updates the count. Storage that several tensors share counts once, until the
+    last of them is released.
 
     Args:
         changed: Callback that receives the new byte count after each change.
@@ -79,17 +76,19 @@ class Saved:
     def unless(self, is_excluded: Callable[[Tensor], bool]) -> saved_tensors_hooks:
         """Return a context manager that counts the saved tensors for which ``is_excluded`` is false."""
 
-        def pack(tensor: Tensor) -> Tensor | _Held:
-            return tensor if is_excluded(tensor) else _Held(self, tensor)
+        def pack(tensor: Tensor) -> Tensor:
+            if is_excluded(tensor):
+                return tensor
+            alias = tensor.detach()  # Avoids a reference cycle when an operation saves its own output.
+            storage = tensor.untyped_storage()
+            self._count(storage, 1)
+            finalize(alias, self._count, storage, -1)
+            return alias
 
-        def unpack(packed: Tensor | _Held) -> Tensor:
-            return packed.tensor if isinstance(packed, _Held) else packed
+        return saved_tensors_hooks(pack, lambda tensor: tensor)
 
-        return saved_tensors_hooks(pack, unpack)
-
-    def add(self, tensor: Tensor, holders: int) -> None:
-        """Change the reference count of a tensor's storage by ``holders`` (1 or -1) and update the byte count."""
-        storage = tensor.untyped_storage()
+    def _count(self, storage: UntypedStorage, holders: int) -> None:
+        """Change the reference count of a storage by ``holders`` (1 or -1) and update the byte count."""
         before = self._ref_counts[storage._cdata]
         self._ref_counts[storage._cdata] = before + holders
         if (before == 0) != (before + holders == 0):
@@ -103,19 +102,7 @@ def _get_storage_address(tensor: Tensor) -> int:
     return address(tensor) - int(tensor.storage_offset()) * tensor.element_size()
 
 
-class _Held:
-    """A wrapper for a saved tensor that counts as activation memory until autograd releases it."""
-
-    def __init__(self, saved: Saved, tensor: Tensor) -> None:
-        self._saved = saved
-        self.tensor = tensor.detach()  # Avoids a reference cycle when an operation saves its own output.
-        saved.add(tensor, 1)
-
-    def __del__(self) -> None:
-        self._saved.add(self.tensor, -1)
-
-
-def live_activations(task: Task, model: nn.Module, data: Any, layers: str | list[str] = "module") -> Live:
+def live_activations(task: Task, model: nn.Module, data: Any) -> Live:
     """Record the activation memory over one forward and backward pass through a copy of a model.
 
     Weights, buffers, the batch, gradients and the temporary memory of operations are not counted.
@@ -124,68 +111,48 @@ def live_activations(task: Task, model: nn.Module, data: Any, layers: str | list
         task: The task that provides the loss.
         model: The model to measure.
         data: One batch.
-        layers: How to group parameters into layers, as in `minilayup.train`.
     """
     model = copy_model(model)
-    marks: list[tuple[int, float]] = []
     changes: list[tuple[float, int]] = []
     saved = Saved(lambda live: changes.append((time.perf_counter(), live)))
 
-    def mark(layer: int, *_: object) -> None:
-        marks.append((layer, time.perf_counter()))
-
-    for index, (_, module, parameters) in enumerate(trainable(model, layers)):
-        module.register_forward_pre_hook(partial(mark, index))
-        for parameter in parameters:
-            parameter.register_post_accumulate_grad_hook(partial(mark, index))
-
     excluded = (*model.parameters(), *model.buffers(), *tensors(data))
     with torch.random.fork_rng(devices=[]), saved.outside(excluded):
-        loss = task.loss(model, data)
-        mark(-1)
-        loss.backward()
-    return Live(marks, changes)
+        task.loss(model, data).backward()
+    return Live(changes)
 
 
-def gradient_memory(model: nn.Module, loss: Tensor, update: str) -> tuple[int, list[tuple[str, str, int]]]:
-    """Run a backward pass with minilayup's gradient hooks and track gradient memory, without changing the weights.
+def gradient_memory(model: nn.Module, loss: Tensor, update: str) -> int:
+    """Run a backward pass with minilayup's gradient hooks, and return the peak bytes of gradients.
 
-    Only finished parameter gradients count, not autograd's intermediate results.
+    Only finished parameter gradients count, not autograd's intermediate results. The weights do not change.
 
     Args:
         model: The model that computed ``loss``.
         loss: The scalar to differentiate.
         update: "layer" releases each layer's gradients once they are ready. "block" holds them until the pass ends.
-
-    Returns:
-        The peak in bytes, and the events in order as ``(layer name, "ready" or "written", bytes held afterward)``.
     """
     names, _, leaves = map(list, zip(*trainable(model)))
-    live_bytes = 0
-    peak = 0
-    events = []
+    changes = []
 
     def on_accumulate(leaf: Tensor) -> None:
-        nonlocal live_bytes, peak
         assert leaf.grad is not None
-        live_bytes += get_nbytes(leaf.grad)
-        peak = max(peak, live_bytes)
-
-    def on_ready(index: int) -> None:
-        events.append((names[index], "ready", live_bytes))
+        changes.append(get_nbytes(leaf.grad))
 
     def on_update(index: int, grads: Grads) -> None:
-        nonlocal live_bytes
-        live_bytes -= sum(get_nbytes(grad) for grad in grads if grad is not None)
-        events.append((names[index], "written", live_bytes))
+        changes.append(-_count_gradient_bytes(grads))
 
     handles = [leaf.register_post_accumulate_grad_hook(on_accumulate) for layer in leaves for leaf in layer]
-    gradients = Gradients(leaves, names, on_ready, on_update, update)  # Its hooks run after `on_accumulate`.
+    gradients = Gradients(leaves, names, None, on_update, update)  # Its hooks run after `on_accumulate`.
     loss.backward()
     gradients.finish()
     for handle in handles:
         handle.remove()
-    return peak, events
+    return max(accumulate(changes, initial=0))
+
+
+def _count_gradient_bytes(grads: Iterable[Tensor | None]) -> int:
+    return sum(get_nbytes(grad) for grad in grads if grad is not None)
 
 
 @dataclass(frozen=True)
@@ -240,7 +207,7 @@ def footprint(task: Task, method: Method, *, engine: Virtual | None = None, **op
         held = [reference() for reference in delivered]
         for other in views:
             held += [leaf.grad for leaves in other.leaves for leaf in leaves]
-        gradient_bytes = sum(get_nbytes(grad) for grad in held if grad is not None)
+        gradient_bytes = _count_gradient_bytes(held)
         gradient_peak = max(gradient_peak, gradient_bytes)
         combined_peak = max(combined_peak, gradient_bytes + saved.live)
 

@@ -47,4 +47,4 @@ def test_layer_wise_updates_hold_the_gradients_of_one_layer() -> None:
     assert footprint(make_task(), lu.Hogwild(3), **options).gradients == 3 * model_bytes
     model = make_task().model()
     loss = lu.tasks.classification_loss(model, make_task().train.batch(torch.arange(BATCH)))
-    assert gradient_memory(model, loss, "layer")[0] == 4 * max(LAYER_SIZES)
+    assert gradient_memory(model, loss, "layer") == 4 * max(LAYER_SIZES)

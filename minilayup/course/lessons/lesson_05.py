@@ -46,8 +46,7 @@ def _stack_peak(update: str, width: int) -> int:
     with seeded(0):
         model = Stack(width)
         loss = F.cross_entropy(model(torch.randn(8, 784)), torch.randint(10, (8,)))
-    peak, _ = gradient_memory(model, loss, update)
-    return peak
+    return gradient_memory(model, loss, update)
 
 
 @expects("the exact peak gradient memory in bytes, as {'block': …, 'layer': …}")
