@@ -8,7 +8,8 @@ from __future__ import annotations
 import copy
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -77,15 +78,16 @@ def ages(trace: Trace, skip: int = 0) -> list[list[float]]:
     return ages_by_layer
 
 
-def batch_intervals(trace: Trace) -> dict[int, list[tuple[float, float]]]:
-    """Return the ``(start, end)`` times of each worker's batches, in seconds and in chronological order."""
-    by_worker: dict[int, dict[int, tuple[float, float]]] = {}
-    for event in trace.events():  # Sorted by start time.
-        if event.kind in ("forward", "backward"):
-            batches = by_worker.setdefault(event.worker, {})
-            start, _ = batches.get(event.batch, (event.start, event.end))
-            batches[event.batch] = (start, event.end)
-    return {worker: sorted(by_worker[worker].values()) for worker in sorted(by_worker)}
+def batch_intervals(events: Iterable[Event]) -> list[tuple[float, float]]:
+    """Return the start of each batch's forward pass and the end of its backward pass, in chronological order."""
+    starts: dict[int, float] = {}
+    ends: dict[int, float] = {}
+    for event in events:
+        if event.kind == "forward":
+            starts.setdefault(event.batch, event.start)
+        elif event.kind == "backward":
+            ends[event.batch] = max(event.end, ends.get(event.batch, 0.0))
+    return sorted((starts[batch], ends[batch]) for batch in starts.keys() & ends.keys())
 
 
 def in_flight(trace: Trace, start: float, end: float) -> dict[int, float]:
@@ -93,14 +95,7 @@ def in_flight(trace: Trace, start: float, end: float) -> dict[int, float]:
 
     A batch is in flight from the start of its forward pass to the end of its backward pass.
     """
-    starts: dict[int, float] = {}
-    ends: dict[int, float] = {}
-    for event in trace.events():
-        if event.kind == "forward":
-            starts.setdefault(event.batch, event.start)
-        elif event.kind == "backward":
-            ends[event.batch] = max(event.end, ends.get(event.batch, 0.0))
-    return shares([(starts[batch], ends[batch]) for batch in starts.keys() & ends.keys()], start, end)
+    return shares(batch_intervals(trace.events()), start, end)
 
 
 def shares(spans: list[tuple[float, float]], first: float, last: float) -> dict[int, float]:
@@ -119,7 +114,7 @@ def shares(spans: list[tuple[float, float]], first: float, last: float) -> dict[
 
 
 def instrument(
-    method: Method, look: GradientCallback, around: Callable[[Run, View | None], Any] | None = None
+    method: Method, look: GradientCallback, around: Callable[[Run, View | None], Any] = lambda run, view: nullcontext()
 ) -> Method:
     """Return a copy of a method that passes every gradient to a callback. Requires the threads or virtual engine.
 
@@ -148,20 +143,17 @@ def instrument(
                     on_all_layers(view, by_layer)
 
                 view.on_all_layers = on_all_gradients
-            if around is not None:
-                around(run, view)
+            around(run, view)
             return view
 
         def run_in_context(body: Callable[[], None]) -> None:
-            assert around is not None
             with around(run, None):
                 body()
 
         run.view = make_observed_view  # type: ignore[method-assign]
         programs = method.programs(run)
-        if around is not None:
-            for program in programs:
-                program.body = partial(run_in_context, program.body)
+        for program in programs:
+            program.body = partial(run_in_context, program.body)
         return programs
 
     instrumented = copy.copy(method)

@@ -40,10 +40,11 @@ def encode_methods(comparison: Comparison, condition: str) -> list[dict[str, Any
 
 def encode_batches(run: Result) -> list[list[int]]:
     """Encode each worker's timeline as alternating idle and batch durations, in tenths of a second."""
-    intervals = batch_intervals(run.trace)
+    events = run.trace.events()
     timelines = []
     for worker in range(run.workers):
-        boundaries = [to_tenths(seconds) for interval in intervals.get(worker, []) for seconds in interval]
+        intervals = batch_intervals(event for event in events if event.worker == worker)
+        boundaries = [to_tenths(seconds) for interval in intervals for seconds in interval]
         timelines.append(np.diff([0, *boundaries]).tolist())
     return timelines
 
