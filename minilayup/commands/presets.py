@@ -9,7 +9,7 @@ from typing import Any
 
 import typer
 
-from ..display.json_output import format_json, machine_info, replace_non_finite, round_floats
+from ..display.json_output import format_json
 from ..errors import ArgumentError, DataError, choose, positive_int
 from ..experiments import baselines
 from ..experiments.comparison import Comparison
@@ -94,9 +94,7 @@ def _run_scale(out: Path, cache: Path, workers: int = max(scaling.WORKERS), **ch
     cells = regimes.measure_regimes(study)
     points = scaling.measure_scaling(study, [*(count for count in scaling.WORKERS if count < workers), workers])
 
-    content = {"protocol": study.protocol.describe(), "machine": machine_info(), "regimes": cells, "scaling": points}
-    content["measurements"] = study.summarize()
-    (out / "scale.json").write_text(format_json(round_floats(replace_non_finite(content))), encoding="utf-8")
+    (out / "scale.json").write_text(format_json(study.to_dict(regimes=cells, scaling=points)), encoding="utf-8")
     with plotting.use_style():
         figures = {
             "regimes.svg": (regimes.plot_regimes(cells), "The fastest method by straggler and communication cost"),

@@ -87,9 +87,9 @@ def calibrate(
     def estimate() -> dict[str, float]:
         alone = train(task, ALONE, engine="processes" if engine == "torchrun" else engine, **options)
         if engine == "torchrun":
-            pair, gossip, step = (Timing(*values) for values in launch(_time_on_ranks, 2, task, options)[0])
+            pair, gossip, step = launch(_time_pairs, 2, task, engine, options)[0]
         else:
-            pair, gossip, step = (summarize_trace(train(task, method, engine=engine, **options)) for method in PAIRS)
+            pair, gossip, step = _time_pairs(task, engine, options)
         size = sum(parameter.nbytes for parameter in alone.model.parameters() if parameter.requires_grad)
         return estimate_costs(size, summarize_trace(alone), pair, gossip, step, engine == "torchrun")
 
@@ -98,9 +98,9 @@ def calibrate(
     return Virtual(**costs, cost="flops", buckets="torch")
 
 
-def _time_on_ranks(task: Task, options: Mapping[str, Any]) -> list[list[float]]:
-    """Time the two-worker runs on one rank of `launch`, which can return only plain values."""
-    return [list(summarize_trace(train(task, method, engine="torchrun", **options))) for method in PAIRS]
+def _time_pairs(task: Task, engine: str, options: Mapping[str, Any]) -> list[Timing]:
+    """Time the two-worker runs. With the "torchrun" engine, every rank calls this."""
+    return [summarize_trace(train(task, method, engine=engine, **options)) for method in PAIRS]
 
 
 def estimate_costs(

@@ -19,7 +19,7 @@ from ..errors import ArgumentError, Diverged
 from ..trainer.engines.in_process import Virtual
 from ..trainer.results.result import Result
 from ..trainer.resume import parse_engine
-from .significance import SIGNIFICANCE_LEVEL, Verdict, compare_with_best, estimate_mean
+from .significance import SIGNIFICANCE_LEVEL, Verdict, compare_with_best, estimate_ratio, log_time
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -249,7 +249,7 @@ class Comparison:
         if len(logs) == 1:
             return f"{inconclusive} with one seed: {math.exp(logs[0]):.2f} times {measure}"
 
-        ratio, low, high = map(math.exp, estimate_mean(logs))
+        ratio, low, high = estimate_ratio(logs)
         interval = f"(95% interval {low:.2f}–{high:.2f})"
         if low <= 1 <= high:
             return f"{inconclusive}: {ratio:.2f} times {measure} {interval}"
@@ -298,8 +298,7 @@ class Comparison:
         if verdicts is not None:
             cells["against the best"] = verdicts.get(name, "–")
         cells[f"final {self.first_run.metric}"] = self.final(name)
-        throughput = fmean(run.samples_per_second for run in self.results[name])
-        cells[f"samples/{self.first_run.unit_label}"] = f"{throughput:,.0f}"
+        cells[f"samples/{self.first_run.unit_label}"] = format_throughput(self.results[name])
         return cells
 
     def _describe_hardware(self) -> list[str]:
@@ -467,10 +466,9 @@ def _format_diagnostics(runs: Sequence[Result]) -> list[str]:
     """Format the waiting, the mean and maximum staleness, the drift and the megabytes sent of a method's runs."""
     traced = ["not traced"] * 3
     if runs[0].trace.on:
-        waiting = fmean(fmean(run.waiting) for run in runs)
         mean_staleness = fmean(run.trace.mean_staleness() for run in runs)
         max_staleness = max(run.trace.max_staleness() for run in runs)
-        traced = [f"{waiting:.0%}", f"{mean_staleness:.2f}", str(max_staleness)]
+        traced = [f"{average_waiting(runs):.0%}", f"{mean_staleness:.2f}", str(max_staleness)]
 
     drift = fmean(run.mean_drift for run in runs)
     megabytes_sent = fmean(run.bytes_put for run in runs) / 1e6
@@ -494,9 +492,14 @@ def write_csv(path: str | Path, rows: Sequence[dict[str, Any]]) -> Path:
     return path
 
 
-def log_time(seconds: float) -> float:
-    """Return the log of the time to a target score. Zero (reached before training) counts as a nanosecond."""
-    return math.log(max(seconds, 1e-9))
+def average_waiting(runs: Sequence[Result]) -> float:
+    """Return the fraction of time that threads were idle, averaged over the threads of traced runs."""
+    return fmean(fmean(run.waiting) for run in runs)
+
+
+def format_throughput(runs: Sequence[Result]) -> str:
+    """Format the mean samples per second of whole runs."""
+    return f"{fmean(run.samples_per_second for run in runs):,.0f}"
 
 
 def format_times(values: Sequence[float]) -> str:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from statistics import fmean, geometric_mean
+from statistics import geometric_mean
 
 from ..display.table import Table
-from .comparison import format_count, format_times
+from .comparison import average_waiting, format_count, format_throughput, format_times
 from .significance import SIGNIFICANCE_LEVEL
 from .sweep import Sweep
 
@@ -142,11 +142,12 @@ class Standings:
         samples = self.samples[name] / self.samples[rival]
         throughput = samples * self.seconds[rival] / self.seconds[name]
         faster = f"trained {throughput:.2f} times as many samples per second"
-        ours, theirs = (self.contest.results[each][0].threads for each in (name, rival))
+        pair = self.contest.results[name], self.contest.results[rival]
+        ours, theirs = (runs[0].threads for runs in pair)
         if (ours - theirs) * (throughput - 1) > 0:
             faster += f" (with {format_count(ours, 'thread')} against {theirs})"
         elif ours == theirs and self.contest.first_run.trace.on:
-            ours, theirs = (round(100 * self._get_waiting(each)) for each in (name, rival))
+            ours, theirs = (round(100 * average_waiting(runs)) for runs in pair)
             if (theirs - ours) * (throughput - 1) > 0:
                 faster += f" (waiting {ours}% of the time against {theirs}%)"
 
@@ -155,9 +156,6 @@ class Standings:
         if round(minor_gain, 2) == 1:
             return f"because {name} {major}"
         return f"because {name} {major}{' and' if minor_gain > 1 else ', although it'} {minor}"
-
-    def _get_waiting(self, name: str) -> float:
-        return fmean(fmean(run.waiting) for run in self.contest.results[name])
 
     def _format_time(self, seconds: float) -> str:
         return f"{format_times([seconds])} {self.contest.first_run.unit_label}"
@@ -177,10 +175,10 @@ class Standings:
         for name in self.seconds | contest.results:
             cells = {"result": self.format_result(name)}
             if runs := contest.results[name]:
-                cells[throughput] = f"{fmean(run.samples_per_second for run in runs):,.0f}"
+                cells[throughput] = format_throughput(runs)
                 cells["final accuracy"] = contest.final(name)
                 if first.trace.on:
-                    cells["waiting"] = f"{self._get_waiting(name):.0%}"
+                    cells["waiting"] = f"{average_waiting(runs):.0%}"
             if name in self.seconds:
                 times = contest.to_target(name)
                 spread = f" ({format_times([min(times)])}–{format_times([max(times)])})" if len(times) > 1 else ""

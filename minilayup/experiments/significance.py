@@ -41,11 +41,6 @@ class Verdict:
         return f"{label}, p {p_value}"
 
 
-def is_competitive(verdict: Verdict | None) -> bool:
-    """Return whether a method was ranked by time and is not significantly slower than the fastest method."""
-    return verdict is not None and verdict.by_time and not verdict.is_behind
-
-
 def half_width(deviation: float, seeds: int) -> float:
     """Return the half-width t · s / √n of a mean's 95% Student's t interval, for s = ``deviation``, n = ``seeds``."""
     from scipy.special import stdtrit
@@ -53,13 +48,22 @@ def half_width(deviation: float, seeds: int) -> float:
     return float(stdtrit(seeds - 1, 0.975)) * deviation / math.sqrt(seeds)
 
 
+def log_time(seconds: float) -> float:
+    """Return the log of the time to a target score. Zero (reached before training) counts as a nanosecond."""
+    return math.log(max(seconds, 1e-9))
+
+
 def estimate_mean(values: Sequence[float]) -> tuple[float, float, float]:
     """Return the mean of two or more values and the ends of its 95% Student's t interval. NaN propagates."""
     mean = statistics.fmean(values)
-    if math.isnan(mean):
-        return mean, mean, mean
-    half = half_width(statistics.stdev(values), len(values))
+    half = math.nan if math.isnan(mean) else half_width(statistics.stdev(values), len(values))
     return mean, mean - half, mean + half
+
+
+def estimate_ratio(logs: Sequence[float]) -> tuple[float, float, float]:
+    """Return the geometric mean of two or more ratios and the ends of its 95% interval, given their logarithms."""
+    mean, low, high = map(math.exp, estimate_mean(logs))
+    return mean, low, high
 
 
 def compare_with_best(values: Mapping[str, Sequence[float]], least: bool) -> tuple[str, dict[str, float]]:
@@ -83,7 +87,7 @@ def compare_with_best(values: Mapping[str, Sequence[float]], least: bool) -> tup
 
     means = {name: statistics.fmean(per_seed) for name, per_seed in values.items()}
     select_best = min if least else max
-    best = select_best(means, key=lambda name: means[name])
+    best = select_best(means, key=means.__getitem__)
 
     table = np.array(list(values.values()))
     methods, seeds = table.shape

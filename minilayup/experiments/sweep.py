@@ -18,9 +18,9 @@ from ..errors import ArgumentError, check_type
 from ..runtime.method import Method
 from ..task import Task
 from .compare import COMPARE_DEFAULTS, Experiment, choose_defaults
-from .comparison import Comparison, format_count, format_times, log_time, write_csv
+from .comparison import Comparison, format_count, format_times, write_csv
 from .options import keep_finished_runs, show_warnings_once
-from .significance import SIGNIFICANCE_LEVEL, is_competitive
+from .significance import SIGNIFICANCE_LEVEL, Verdict, log_time
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -75,8 +75,8 @@ class Sweep:
             cells = []
             log_times = []
             for condition, comparison in self.comparisons.items():
-                star = " *" if is_competitive(verdicts[condition].get(name)) else ""
-                cells.append(comparison.reached(name) + star)
+                is_competitive = _classify_time(comparison, name, verdicts[condition]) == COMPETITIVE
+                cells.append(comparison.reached(name) + " *" * is_competitive)
                 longest = comparison.longest()
                 times = [min(seconds, longest) for seconds in comparison.to_target(name)]
                 log_times.append(log_time(fmean(times)) if times else math.nan)
@@ -110,11 +110,12 @@ class Sweep:
         legend = {}
 
         for axes, (condition, comparison) in zip(panels, self.comparisons.items()):
+            verdicts = comparison.rank()
             for row, name in enumerate(names):
                 times = comparison.to_target(name)
                 reached = [seconds for seconds in times if 0 < seconds < math.inf]  # A log scale cannot show 0.
                 if reached:
-                    label = _classify_time(comparison, name)
+                    label = _classify_time(comparison, name, verdicts)
                     if label != BOUNDED:
                         axes.plot([min(reached), max(reached)], [row, row], color=styles[label]["color"], linewidth=1)
                     (legend[label],) = axes.plot(fmean(reached), row, linestyle="", **styles[label])
@@ -230,13 +231,13 @@ def _make_experiment(condition: str, shared: Mapping[str, Any], overrides: Mappi
     return experiment
 
 
-def _classify_time(comparison: Comparison, name: str) -> str:
-    """Return the legend entry for a method's time to the target."""
+def _classify_time(comparison: Comparison, name: str, verdicts: Mapping[str, Verdict]) -> str:
+    """Return the legend entry for a method's time to the target, given the result of `Comparison.rank`."""
     if comparison.has_upper_bound(name):
         return BOUNDED
     if not comparison.has_reached_target(name):
         return BEHIND
-    verdict = comparison.rank().get(name)
+    verdict = verdicts.get(name)
     if verdict is None or not verdict.by_time:
         return UNRANKED
     return BEHIND if verdict.is_behind else COMPETITIVE

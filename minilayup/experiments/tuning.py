@@ -20,6 +20,7 @@ from ..errors import ArgumentError, Diverged
 from ..runtime.method import Method
 from ..task import Task
 from ..trainer.results.result import Result
+from .significance import log_time
 from .trials import Outcome, Trial, expect_divergence, run_groups
 
 DEFAULT_RULE = rules.SGD(lr=0.1)
@@ -241,7 +242,7 @@ class Search:
             return False, -score_curve(outcome, accuracy=outcome.metric == "accuracy")
         seconds = outcome.to_target(target, hold=self.options.get("hold", 1))
         if math.isfinite(seconds):
-            return False, math.log(max(seconds, 1e-9))
+            return False, log_time(seconds)
         # Among runs that miss the target, prefer the closest.
         return True, abs((outcome.score - target) / (target or 1))
 

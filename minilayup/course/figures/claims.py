@@ -222,11 +222,9 @@ class Register:
 
 def measure(claim: Claim) -> tuple[float | None, ...]:
     """Simulate both methods of a `Claim`. Return each seed's speedup, or None if a run missed the target accuracy."""
-    for name, method in (("better", claim.better), ("than", claim.than)):
-        choose(name, method, methods())
-
+    pair = _choose_methods(claim, methods())
     slow = conditions()[choose("condition", claim.condition, conditions())]["slow"]
-    for method in (claim.better, claim.than):
+    for method in pair:
         if slow and not slow.keys() & methods()[method].slowable():
             raise ArgumentError(
                 f"condition={claim.condition!r} slows down no worker of {method}, so the comparison is unfair. "
@@ -245,18 +243,24 @@ def measure_comparison(claim: Claim, race: Comparison) -> tuple[float | None, ..
     if race.target is None:
         raise ArgumentError("The comparison has no target, so there is no time to target. Pass target= to compare().")
 
-    runs: dict[str, dict[int, Result]] = {}
-    for name, method in (("better", claim.better), ("than", claim.than)):
-        runs[method] = {run.settings["seed"]: run for run in race.results[choose(name, method, race.results)]}
-    missing = sorted({seed for by_seed in runs.values() for seed in claim.seeds if seed not in by_seed})
-    if missing:
+    pair = _choose_methods(claim, race.results)
+    costs = {
+        (method, run.settings["seed"]): run.to_target(race.target, claim.metric)
+        for method in pair
+        for run in race.results[method]
+    }
+    if missing := sorted({seed for method in pair for seed in claim.seeds if (method, seed) not in costs}):
         raise ArgumentError(f"The comparison lacks finished runs for seeds {missing}. Run it with seeds={claim.seeds}.")
 
-    if race.has_upper_bound(claim.better) or race.has_upper_bound(claim.than):
+    if any(map(race.has_upper_bound, pair)):
         raise ArgumentError("A run met the target too early to be timed. Choose a harder target.")
 
-    target = race.target
-    return _compute_ratios(claim, lambda method, seed: runs[method][seed].to_target(target, claim.metric))
+    return _compute_ratios(claim, lambda method, seed: costs[method, seed])
+
+
+def _choose_methods(claim: Claim, names: Collection[str]) -> tuple[str, str]:
+    """Check that both methods of a claim are among ``names``, and return them."""
+    return choose("better", claim.better, names), choose("than", claim.than, names)
 
 
 def _compute_ratios(claim: Claim, get_cost: Callable[[str, int], float]) -> tuple[float | None, ...]:
@@ -282,12 +286,10 @@ def needed(method: str, condition: str, seed: int) -> dict[str, float]:
 
     An uncached call takes about half a second.
     """
-    options = conditions()[condition]
     lr = stored("baselines")["virtual"]["methods"][method][condition]["lr"]
     run = trial(
-        options["task"],
-        methods()[method],
-        slow=options["slow"],
+        method=methods()[method],
+        **conditions()[condition],
         samples=baselines.SAMPLES,
         batch_size=baselines.BATCH,
         evaluate_every=baselines.SAMPLES // 20,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from ...experiments.significance import estimate_mean
+from ...experiments.significance import estimate_ratio
 from ...experiments.significance import half_width as half_width
 
 # Stored results contain the keys. Readers see the values instead, because a measurement in
@@ -22,8 +22,7 @@ def interval(ratios: Sequence[float]) -> tuple[float, float, float]:
 
     The interval is computed on logarithms so that twice as fast and twice as slow are equally far from 1.
     """
-    mean, low, high = estimate_mean([math.log(ratio) for ratio in ratios])
-    return math.exp(mean), math.exp(low), math.exp(high)
+    return estimate_ratio(list(map(math.log, ratios)))
 
 
 def verdict(ratios: Sequence[float | None], times: float) -> str:

@@ -19,10 +19,10 @@ import torch
 from ... import rules
 from ...methods import SGD, LayUp
 from ...models import mlp
-from ...tasks import Task, classification_loss
+from ...tasks import Task
 from ...trainer.train import train
 from ...weights.memory import count_bytes
-from .timing import LR, BenchmarkResult, Unavailable, alternate, divide, take_plain_step
+from .timing import LR, BenchmarkResult, Unavailable, alternate, divide, make_image_task, take_plain_step
 
 METHODS = {"sgd": SGD(), "layup": LayUp(2)}
 BOUNDS = {"memory": {"sgd": 4.0, "layup": 7.0}, "cpu": {"sgd": 1.15, "layup": 1.6}}
@@ -63,22 +63,19 @@ def train_plain(task: Task, steps: int) -> None:
 def measure_here(method: str, width: int, steps: int) -> dict[str, float]:
     """Train with a method or the "plain" loop. Return the CPU seconds and the added peak memory in model copies."""
     torch.set_num_threads(1)
-    torch.manual_seed(0)
-    inputs = torch.randn(steps * BATCH_SIZE, 784)
-    labels = torch.randint(10, (len(inputs),))
     make_model = partial(mlp, width, hidden=11)
+    task = make_image_task(make_model, samples=steps * BATCH_SIZE, test_samples=64)
     with torch.device("meta"):
         model_bytes = count_bytes(make_model().parameters())
     torch.optim.SGD([torch.zeros(1)])  # The first optimizer triggers slow imports.
 
     memory_before = read_peak_memory()
     start = time.process_time()
-    task = Task(make_model, (inputs, labels), (inputs[:64], labels[:64]), classification_loss)
     if method == "plain":
         train_plain(task, steps)
     else:
         rule = rules.SGD(lr=LR, momentum=0.9, fused=True)
-        train(task, METHODS[method], samples=len(inputs), batch_size=BATCH_SIZE, rule=rule, progress=False)
+        train(task, METHODS[method], samples=steps * BATCH_SIZE, batch_size=BATCH_SIZE, rule=rule, progress=False)
     return {"cpu": time.process_time() - start, "memory": (read_peak_memory() - memory_before) / model_bytes}
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from ...display.json_output import machine_info, replace_non_finite, round_floats
 from ...display.progress import progress_bar
 from ...errors import Diverged, number, positive_int
 from ...methods import Method
@@ -241,9 +242,9 @@ class Study:
             start=self._searches[condition.base, contestant] if condition.base else None,
         )
 
-    def summarize(self) -> list[dict[str, Any]]:
-        """Return every measurement as plain data, with the time to the target of each seed."""
-        return [
+    def to_dict(self, **results: Any) -> dict[str, Any]:
+        """Return ``results``, the protocol, the machine and every measurement as rounded, JSON-serializable data."""
+        measurements = [
             {
                 "condition": condition.name,
                 "method": contestant.name,
@@ -256,3 +257,5 @@ class Study:
             }
             for (condition, contestant), measurement in self.measurements.items()
         ]
+        details = {"protocol": self.protocol.describe(), "machine": machine_info(), "measurements": measurements}
+        return dict(round_floats(replace_non_finite(results | details)))

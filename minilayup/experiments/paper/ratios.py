@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from statistics import fmean
 
-from ..significance import estimate_mean
+from ..significance import estimate_ratio
 
 REACHED = "reaches the claimed size"
 UNDECIDED = "no clear difference"
@@ -65,9 +65,8 @@ class Ratio:
         if numerator.upper_bounds or denominator.upper_bounds:
             logs = [math.nan] * len(logs)
         size = len(logs) // sets
-        parts = [logs, *(logs[index * size : (index + 1) * size] for index in range(sets))]
-        (value, low, high), *intervals = (tuple(map(math.exp, estimate_mean(part))) for part in parts)
-        return cls(value, low, high, numerator.misses > 0, denominator.misses > 0, tuple(intervals))
+        intervals = tuple(estimate_ratio(logs[index * size : (index + 1) * size]) for index in range(sets))
+        return cls(*estimate_ratio(logs), numerator.misses > 0, denominator.misses > 0, intervals)
 
     def is_above(self, threshold: float) -> bool:
         """Return whether every set is significantly above a threshold, whatever the missed runs would need."""

@@ -57,12 +57,10 @@ def plot_regimes(cells: list[dict[str, Any]]) -> Figure:
 
     family_of = {name: family for family, names in FAMILIES.items() for name in names}
     colors = dict(zip(FAMILIES, COLORS))
-    slowdowns, all_reduce_steps = (sorted({cell[key] for cell in cells}) for key in ("slowdown", "all_reduce_steps"))
-
     figure = Figure(figsize=(7.6, 5.6), layout="constrained")
     axes = figure.subplots()
     for cell in cells:
-        x, y = all_reduce_steps.index(cell["all_reduce_steps"]), slowdowns.index(cell["slowdown"])
+        x, y = ALL_REDUCE_STEPS.index(cell["all_reduce_steps"]), SLOWDOWNS.index(cell["slowdown"])
         family = family_of[cell["fastest"]]
         rivals = [family_of[name] for name in cell["ties"] if family_of[name] != family]
         corner = (x - 0.48, y - 0.47)
@@ -72,15 +70,15 @@ def plot_regimes(cells: list[dict[str, Any]]) -> Figure:
                 Rectangle(corner, 0.96, 0.94, fill=False, edgecolor=colors[rivals[0]], hatch="//", alpha=0.3)
             )
 
-        bound = "≥ " if cell["misses"] else "≤ " if cell.get("upper_bounds") else ""
+        bound = "≥ " if cell["misses"] else "≤ " if cell["upper_bounds"] else ""
         time = f"{bound}{cell['seconds']:.0f} s"
         axes.text(x, y + 0.4, f"{cell['fastest']}, {time}", ha="center", va="top", weight="bold")
         ties = "\n".join(", ".join(cell["ties"][k : k + 2]) for k in range(0, len(cell["ties"]), 2))
         axes.text(x, y + 0.2, f"no clear lead over\n{ties}" if ties else "a clear lead", ha="center", va="top", size=9)
 
-    axes.set_xticks(range(len(all_reduce_steps)), [f"{steps:g}" for steps in all_reduce_steps])
-    axes.set_yticks(range(len(slowdowns)), ["none" if factor == 1 else f"{factor:g}×" for factor in slowdowns])
-    axes.set(xlim=(-0.5, len(all_reduce_steps) - 0.5), ylim=(-0.5, len(slowdowns) - 0.5))
+    axes.set_xticks(range(len(ALL_REDUCE_STEPS)), [f"{steps:g}" for steps in ALL_REDUCE_STEPS])
+    axes.set_yticks(range(len(SLOWDOWNS)), ["none" if factor == 1 else f"{factor:g}×" for factor in SLOWDOWNS])
+    axes.set(xlim=(-0.5, len(ALL_REDUCE_STEPS) - 0.5), ylim=(-0.5, len(SLOWDOWNS) - 0.5))
     axes.set(xlabel="communication cost: time of one all-reduce, in steps", ylabel="slowdown of one worker in four")
     handles = [Patch(facecolor=color, alpha=0.3, label=family) for family, color in colors.items()]
     handles.append(Patch(fill=False, edgecolor=COLORS[4], hatch="//", label="no family leads"))

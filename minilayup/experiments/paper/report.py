@@ -13,7 +13,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from ...display.json_output import format_json, machine_info, replace_non_finite, round_floats
+from ...display.json_output import format_json
 from ...errors import DataError
 from ..comparison import write_csv
 from .claims import CLAIMS, NOT_TESTABLE, Row
@@ -35,9 +35,7 @@ Parts = dict[str, dict[str, Any]]  # By `SIMULATED` or a key of `WORKLOADS`.
 
 def make_part(study: Study, rows: Iterable[Row]) -> dict[str, Any]:
     """Return finished rows and the measurements behind them as plain data."""
-    part = {"rows": [asdict(row) for row in rows]}  # Reading the rows runs them.
-    details = {"protocol": study.protocol.describe(), "machine": machine_info(), "measurements": study.summarize()}
-    return dict(round_floats(replace_non_finite(part | details)))
+    return study.to_dict(rows=[asdict(row) for row in rows])  # Reading the rows runs them.
 
 
 def read_parts(folder: Path) -> Parts:
