@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, fields
+from functools import cache
 from typing import ClassVar
 
 import torch
@@ -158,6 +159,7 @@ def _make_virtual_observer(
         engine.cost, run.task, run.model, data, plan.layers, forward=engine.forward, backward=engine.backward
     )
 
+    @cache
     def count_batch_flops() -> int:
         flops = count_flops(run.task, run.model, data, plan.layers)
         return flops.forward + flops.backward

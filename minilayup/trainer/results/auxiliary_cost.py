@@ -2,40 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cache
 from typing import Any
 
 from torch.utils._python_dispatch import TorchDispatchMode
-
-
-class AuxiliaryCostMeter:
-    """A meter for the FLOPs of auxiliary computations, relative to one training step.
-
-    Each computation is counted the first time it runs and is assumed to cost the same afterward.
-
-    Args:
-        step_flops: Function that returns the FLOPs of one batch's forward and backward passes.
-    """
-
-    def __init__(self, step_flops: Callable[[], int]) -> None:
-        self._step_flops = cache(step_flops)
-        self._costs: dict[object, float] = {}
-        self._counters: dict[object, ThreadFlopCounter] = {}
-
-    def start(self, key: object) -> None:
-        """Start counting the calling thread's FLOPs, unless the computation ``key`` has been measured before."""
-        if key not in self._costs:
-            self._counters[key] = ThreadFlopCounter()
-            self._counters[key].__enter__()  # type: ignore[no-untyped-call]
-
-    def stop(self, key: object) -> float:
-        """Stop counting, and return the FLOPs of the computation ``key`` as a fraction of a training step's FLOPs."""
-        if key in self._counters:
-            counter = self._counters.pop(key)
-            counter.__exit__(None, None, None)  # type: ignore[no-untyped-call]
-            self._costs[key] = counter.total / self._step_flops()
-        return self._costs[key]
 
 
 class ThreadFlopCounter(TorchDispatchMode):

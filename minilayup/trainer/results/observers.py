@@ -27,7 +27,7 @@ from ...runtime.view import AUXILIARY, INPUT_GRADIENTS, Observer, View
 from ...weights.copying import is_compiled
 from ...weights.hooks import Grads
 from ...weights.replica import Layer, trainable
-from .auxiliary_cost import AuxiliaryCostMeter
+from .auxiliary_cost import ThreadFlopCounter
 
 LossCallback = Callable[[View, Batch, float], None]
 
@@ -88,8 +88,10 @@ class PassState:
         beside: Number of auxiliary computations, such as local losses, started for this batch.
         halved: Whether the backward pass is split into an input-gradient pass and a weight-gradient pass.
         is_paced: Whether each layer is followed by a wait, for virtual time or for the GPU.
-        wait_for_layer: Function that blocks until the GPU has reached ``event``.
         event: The CUDA event that a paced view records again after each layer.
+        slowdown: The slowdown factor of the current pass in wall-clock time.
+        timers: The compute timer and the CPU time at the start of that pass, if it is slowed.
+        flops: The counter of the current auxiliary computation in virtual time, if its cost is not known yet.
     """
 
     read: list[int]
@@ -101,8 +103,10 @@ class PassState:
     beside: int = 0
     halved: bool = False
     is_paced: bool = True
-    wait_for_layer: Callable[[], object] = bool
     event: Any = None
+    slowdown: float = 1.0
+    timers: tuple[float, float] = (0.0, 0.0)
+    flops: Any = None
 
 
 @dataclass(eq=False)
@@ -280,8 +284,6 @@ class RealObserver(Recorder):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._pass_start: dict[int, tuple[float, float]] = {}  # By thread: on the compute timer, and in CPU time.
-        self._factors: dict[int, float] = {}  # The slowdown of each thread's current pass.
         self._overslept: dict[int, float] = defaultdict(float)  # Subtracted from the thread's next sleep.
         self._shortest: dict[tuple[int, str], float] = {}  # By thread and kind of pass.
 
@@ -291,7 +293,6 @@ class RealObserver(Recorder):
         state.is_paced = self.by_layer and isinstance(view, GPUView) and is_gpu(view.replica.device)
         if state.is_paced:
             state.event = create_blocking_event(view.replica.device)
-            state.wait_for_layer = state.event.synchronize
         return on_computed
 
     def advance_clock(self, view: Any, kind: str, layer: int) -> None:
@@ -301,7 +302,7 @@ class RealObserver(Recorder):
             if not stays_ahead:
                 state.event.record(view.stream)
             if not state.event.query():  # A short layer is done already, and waiting would release the GIL.
-                state.wait_for_layer()
+                state.event.synchronize()
             if stays_ahead:
                 state.event.record(view.stream)
             # A forward pass continues during a pause, because the loss may hold a lock that the evaluation needs.
@@ -320,25 +321,27 @@ class RealObserver(Recorder):
     def on_pass_start(self, view: View, kind: str) -> None:
         self.halt_if_paused(view)
         super().on_pass_start(view, kind)
-        self._factors[view.program.index] = self.slow[view.program.index]
+        view.observer_state.slowdown = self.slow[view.program.index]
         self.on_compute_start(view)
 
     def on_compute_start(self, view: View) -> None:
         self.wait_for_device(view)
-        view.observer_state.since = self.clock.now()
-        if self._factors[view.program.index] != 1:
-            self._pass_start[view.program.index] = self._read_compute_timer(view), time.thread_time()
+        state: PassState = view.observer_state
+        state.since = self.clock.now()
+        if state.slowdown != 1:
+            state.timers = self._read_compute_timer(view), time.thread_time()
 
     def on_pass_end(self, view: View, kind: str) -> None:
         if kind in (AUXILIARY, INPUT_GRADIENTS):
             self.wait_for_device(view)
         super().on_pass_end(view, kind)
-        thread = view.program.index
-        if self._factors[thread] == 1:
+        slowdown = view.observer_state.slowdown
+        if slowdown == 1:
             self.halt_if_paused(view)
             return
 
-        delay = (self._factors[thread] - 1) * self._measure_own_time(view, kind) - self._overslept[thread]
+        thread = view.program.index
+        delay = (slowdown - 1) * self._measure_own_time(view, kind) - self._overslept[thread]
         start = self.clock.now()
         self.clock.sleep(max(delay, 0.0))
         end = self.clock.now()
@@ -353,7 +356,7 @@ class RealObserver(Recorder):
         warm-up, or else from the shortest pass so far. The CPU time counts if the host was the slower of the two.
         """
         key = view.program.index, kind
-        start, cpu_start = self._pass_start[key[0]]
+        start, cpu_start = view.observer_state.timers
         cpu_seconds = time.thread_time() - cpu_start
         duration = self._read_compute_timer(view) - start
         self._shortest[key] = min(duration, self._shortest.get(key, math.inf))
@@ -384,7 +387,7 @@ class VirtualObserver(Recorder):
         per: "layer" to draw a jitter factor for each layer, or "batch" to draw one for each pass.
         randoms: Random number generator of each thread.
         operations: Function that returns the FLOPs of one batch's forward and backward passes. Auxiliary computations
-            take time in proportion to their FLOPs.
+            take time in proportion to their FLOPs, which are counted the first time that each one runs.
         overhead: Virtual seconds per batch outside the passes.
         contention: Factor on a thread's compute time while another thread computes.
     """
@@ -400,7 +403,7 @@ class VirtualObserver(Recorder):
     def __post_init__(self) -> None:
         self.by_layer = True  # The clock advances layer by layer, even if tracing is off.
         self._time_scale = [1.0] * len(self.slow)  # Multiplies the costs of each thread's current pass.
-        self._auxiliary_cost = AuxiliaryCostMeter(self.operations)
+        self._auxiliary_costs: dict[tuple[int, int], float] = {}  # In steps, by thread and `PassState.beside`.
         self._activity: dict[int, float] = {}  # For each thread in a pass, the fraction of the time that it computes.
 
     def on_batch_start(self, view: View) -> None:
@@ -425,8 +428,9 @@ class VirtualObserver(Recorder):
             # Layers after the trained block compute only input gradients, which is half of their backward cost.
             cost = sum(self.costs[kind][view.block.stop :]) / 2
             self.clock.sleep(cost * self._time_scale[thread])
-        if kind == AUXILIARY:
-            self._auxiliary_cost.start(key=(thread, view.observer_state.beside))
+        state: PassState = view.observer_state
+        if kind == AUXILIARY and (thread, state.beside) not in self._auxiliary_costs:
+            state.flops = ThreadFlopCounter().__enter__()  # type: ignore[no-untyped-call]
 
     def advance_clock(self, view: View, kind: str, layer: int) -> None:
         thread = view.program.index
@@ -443,9 +447,13 @@ class VirtualObserver(Recorder):
     def on_pass_end(self, view: View, kind: str) -> None:
         if kind == AUXILIARY:
             thread = view.program.index
-            fraction = self._auxiliary_cost.stop(key=(thread, view.observer_state.beside))
+            state: PassState = view.observer_state
+            key = thread, state.beside
+            if key not in self._auxiliary_costs:
+                state.flops.__exit__(None, None, None)
+                self._auxiliary_costs[key] = state.flops.total / self.operations()
             step_cost = sum(sum(costs) for costs in self.costs.values())
-            self.clock.sleep(fraction * step_cost * self._time_scale[thread] * view.micro_batches)
+            self.clock.sleep(self._auxiliary_costs[key] * step_cost * self._time_scale[thread] * view.micro_batches)
         super().on_pass_end(view, kind)
         self._activity.pop(view.program.index, None)
 
