@@ -409,7 +409,11 @@ class Evaluator:
         return flats
 
     def _build_model(self, flats: list[Tensor], buffers: list[Tensor | None]) -> nn.Module:
-        """Create a model that aliases flat layers, and has the model state. A buffer that is None keeps its value."""
+        """Return the result of `_wrap_layers` with the run's model state."""
+        return self.run.model_states.apply_to(self._wrap_layers(flats, buffers))
+
+    def _wrap_layers(self, flats: list[Tensor], buffers: list[Tensor | None]) -> nn.Module:
+        """Create a model that aliases flat layers and shares frozen weights. A buffer that is None keeps its value."""
         parameters = dict(self.run.model.named_parameters())
         weights: dict[Tensor, Tensor] = {}
         for layer, flat in zip(self._local_replicas()[0].layers, flats, strict=True):
@@ -419,7 +423,7 @@ class Evaluator:
         for target, buffer in zip(non_trainable_tensors(model), buffers, strict=True):
             if buffer is not None:
                 target.data.copy_(buffer)
-        return self.run.model_states.apply_to(model)
+        return model
 
     def _score(self, model: nn.Module) -> float:
         """Return a model's test score, or NaN on failure so that an evaluation error never loses a trained model."""

@@ -7,12 +7,10 @@ from dataclasses import asdict, replace
 from typing import Any
 
 import torch
-from torch import Tensor, nn
 
 from ...errors import Diverged
 from ...weights.copying import copy_model, has_same_values
 from ...weights.memory import is_compatible
-from ...weights.replica import Replica, trainable
 from ..results.evaluate import separate_weights
 from ..results.result import Point, Result
 from .evaluation import RankEvaluator
@@ -48,9 +46,12 @@ class DistributedEvaluator(RankEvaluator):
     def add_report(self, rank: int, report: dict[str, Any]) -> None:
         """Add the output of another rank's `make_report` to the leader rank's run, including that rank's replica."""
         run = self.run
-        # The received layers stay on the CPU, and frozen weights are shared with the initial model.
-        module = copy_model(run.model, lambda parameter: torch.empty(0, dtype=parameter.dtype, device="cpu"))
-        materialize_replica(run.replicas[rank], module, report["layers"], report["buffers"])
+        replica = run.replicas[rank]
+        replica.module = self._wrap_layers(report["layers"], report["buffers"])  # The received layers stay on the CPU.
+        replica.device = torch.device("cpu")  # A placeholder on the meta device is left out of the averaged model.
+        for layer, flat in zip(replica.layers, report["layers"], strict=True):
+            layer.flat = flat
+            layer.tensors = layer.over(flat)
         run.transport.exchange.ledger.set_row(rank, report["masses"])
 
         for counter, remote_counter in zip(self._list_counters(), report["counters"]):
@@ -130,27 +131,3 @@ class DistributedEvaluator(RankEvaluator):
         transport = self.run.transport
         message_counters = [transport.bytes, transport.merges, transport.skipped, transport.lost]
         return [*message_counters, self._losses, self._batches, self._before]
-
-
-def materialize_replica(replica: Replica, module: nn.Module, flats: list[Tensor], buffers: list[Tensor | None]) -> None:
-    """Turn the placeholder for a remote replica into a local replica with the received weights.
-
-    Args:
-        replica: The placeholder on the meta device, which is modified in place.
-        module: A fresh copy of the model with its trainable parameters on the CPU, which becomes the replica's module.
-        flats: The flat weights of each layer.
-        buffers: The buffers and frozen parameters, with None for each that still has its initial value.
-    """
-    replica.module = module
-    replica.device = flats[0].device  # A replica on the meta device is left out of the averaged model.
-    for layer, flat, (_, _, parameters) in zip(
-        replica.layers, flats, trainable(module, replica.layer_spec), strict=True
-    ):
-        layer.flat = flat
-        layer.tensors = layer.over(flat)
-        for parameter, tensor in zip(parameters, layer.tensors, strict=True):
-            parameter.data = tensor
-
-    for buffer, received in zip(replica.buffers(), buffers, strict=True):
-        if received is not None:
-            buffer.data = received.to(buffer.device)

@@ -21,7 +21,7 @@ from ...runtime.scheduling.budget import RankBudget
 from ...runtime.scheduling.clocks import RealClock
 from ...weights.copying import copy_model
 from ...weights.replica import Replica
-from ...weights.snapshot import Snapshot, combine_buffers, mean_layers
+from ...weights.snapshot import Snapshot, average_into, combine_buffers
 from ..checkpoint.buffers import load_buffers, save_buffers
 from ..config.plan import Plan
 from ..engines.assembly import Assembly
@@ -116,8 +116,7 @@ def _restart(plan: Plan, rank: int, saved: dict[int, dict[str, Any]], counts: li
     averaged = Replica(
         copy_model(plan.model), layers=plan.layers, device=plan.devices[0], constant=plan.traits.constant
     )
-    for flat, mean in zip(averaged.flats, mean_layers(snapshot), strict=True):
-        flat.copy_(mean)
+    average_into(averaged.flats, snapshot)
     run = _load(replace(plan, model=averaged.module), rank).run
     combined = combine_buffers(snapshot.buffers, plan.model, torch.device("cpu"))
     for buffer, values in zip(run.replicas[rank].buffers(), combined, strict=True):
