@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import tempfile
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...errors import warn
+from ...errors import DataError, warn
 from .doubt import read_existing, write_with_doubt
 from .file import check_writable, write
 from .frozen import omit_frozen_weights, write_frozen_weights
@@ -34,10 +33,8 @@ def write_single_rank(path: str | Path, state: dict[str, Any]) -> Path:
 
 def _create(path: Path, state: dict[str, Any]) -> bool:
     """Try to write a checkpoint without replacing a file, and return whether that succeeded."""
-    with suppress(OSError), tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as folder:
-        temporary = Path(folder, path.name)
-        write(temporary, omit_frozen_weights(state))
-        os.link(temporary, path)  # Unlike a rename, this fails if the leader was faster.
+    with suppress(DataError):  # Any cause but an existing file or a lack of hard links recurs in the next attempt.
+        write(path, omit_frozen_weights(state), os.link)  # Unlike a rename, this fails if the leader was faster.
         return True
     return False
 

@@ -43,6 +43,8 @@ from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..config.plan import Plan
 from .assembly import Assembly
 
+COLLECTIVE_TIMEOUT = timedelta(days=1)  # A collective waits during evaluations. The parent detects hung workers.
+
 
 @dataclass(frozen=True)
 class WorkerConfig:
@@ -120,13 +122,11 @@ class Failed:
 
     Attributes:
         message: The error message to show.
-        cause: The original exception, or None if it cannot be pickled.
-        traceback: The formatted traceback of the original exception.
+        cause: The original exception, or a `RuntimeError` with its traceback if it cannot be pickled.
     """
 
     message: str
-    cause: BaseException | None
-    traceback: str
+    cause: BaseException
 
 
 def main(config: WorkerConfig, pipe: Connection, state_pipe: Connection) -> None:
@@ -161,12 +161,8 @@ def _train_and_report(config: WorkerConfig, pipe: Connection, state_pipe: Connec
             pipe.send(_train(plan, config, pipe, state_pipe))
     except BaseException as error:
         cause = error.__cause__ if isinstance(error, ProgramError) and error.__cause__ else error
-        report = Failed(
-            message=str(error) if isinstance(error, (ProgramError, Diverged)) else repr(error),
-            cause=_copy_if_picklable(cause),
-            traceback="".join(traceback.format_exception(cause)),
-        )
-        pipe.send(report)
+        message = str(error) if isinstance(error, (ProgramError, Diverged)) else repr(error)
+        pipe.send(Failed(message, _make_picklable(cause)))
 
 
 def _train(plan: Plan, config: WorkerConfig, pipe: Connection, state_pipe: Connection) -> Finished:
@@ -174,7 +170,10 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection, state_pipe: Conne
     clock = RealClock()
     memory = SharedMemory(config.blocks, str(config.folder / "lock"), fresh=False)
     if plan.method.synchronous:
-        _init_process_group(rank, plan, config.folder)
+        workers = plan.method.workers
+        store = FileStore(str(config.folder / "store"), workers)
+        one_gpu_per_rank = len(set(plan.devices[:workers])) == workers
+        join_process_group(plan.method, rank, config.device, store, one_gpu_per_rank, COLLECTIVE_TIMEOUT)
     collectives = ProcessGroupCollectives if plan.method.synchronous else PollingCollectives
 
     assembly = Assembly(plan, clock, memory, config.until, meeting=collectives)
@@ -249,20 +248,6 @@ def _exit_with_parent() -> NoReturn:
     os._exit(1)
 
 
-def _init_process_group(rank: int, plan: Plan, folder: Path) -> None:
-    """Join the ``torch.distributed`` process group of all workers on this node."""
-    workers = plan.method.workers
-    devices = [plan.devices[worker % len(plan.devices)] for worker in range(workers)]
-    join_process_group(
-        plan.method,
-        rank,
-        devices[rank],
-        FileStore(str(folder / "store"), workers),
-        one_gpu_per_rank=len(set(devices)) == workers,
-        timeout=timedelta(days=1),  # A collective waits during evaluations. The parent detects hung workers.
-    )
-
-
 def join_process_group(
     method: Method, rank: int, device: torch.device, store: Store, one_gpu_per_rank: bool, timeout: timedelta
 ) -> None:
@@ -274,10 +259,9 @@ def join_process_group(
         DistributedDataParallel(torch.nn.Linear(1, 1).to(device))
 
 
-def _copy_if_picklable(error: BaseException) -> BaseException | None:
-    """Return a copy of an exception, or None if it does not survive pickling."""
-    try:
-        copy = pickle.loads(pickle.dumps(error))
-    except Exception:
-        return None
-    return copy if isinstance(copy, BaseException) else None
+def _make_picklable(error: BaseException) -> BaseException:
+    """Return a copy of an exception, or a `RuntimeError` with its traceback if it does not survive pickling."""
+    with suppress(Exception):
+        if isinstance(copy := pickle.loads(pickle.dumps(error)), BaseException):
+            return copy
+    return RuntimeError(f"Traceback of the worker process:\n{''.join(traceback.format_exception(error))}")

@@ -243,10 +243,7 @@ class WorkerPool:
                         self._mark_exited(peer)
                 time.sleep(0.02)
 
-        cause = report.cause
-        if cause is None:
-            cause = RuntimeError(f"Traceback of the worker process:\n{report.traceback}")
-        raise ProgramError(report.message) from cause
+        raise ProgramError(report.message) from report.cause
 
     def _mark_exited(self, rank: int) -> None:
         code = self._processes[rank].exitcode

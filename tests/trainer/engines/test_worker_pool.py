@@ -92,7 +92,7 @@ def test_killed_worker_is_blamed_even_if_a_peer_error_arrives_first(tmp_path):
     pool._mark_lost = mark_lost
     pool._processes = {0: SimpleNamespace(exitcode=0), 1: SimpleNamespace(exitcode=-9)}
     with pytest.raises(WorkerLost, match=r"Worker 1 .*signal 9"):
-        pool._on_failed(0, Failed("The all-reduce failed.", cause=None, traceback=""))
+        pool._on_failed(0, Failed("The all-reduce failed.", RuntimeError()))
 
 
 @pytest.mark.slow
