@@ -83,6 +83,9 @@ class RunConfig(Protocol):
     hold: int
     score_worker0: bool
 
+    def load_trial_batch(self, device: torch.device, start: int = 0) -> Any:
+        """Return one micro-batch of consecutive training samples, from the index ``start`` on."""
+
 
 class Run:
     """The state of one training run, and the operations that a method's threads perform on it.

@@ -15,7 +15,6 @@ from ...weights.replica import Replica
 from .channel import hand_off
 from .partition import Block
 from .placement import copy_block
-from .probe import load_first_samples
 from .stage import PrecomputedModel, extract_model_input
 
 
@@ -44,6 +43,6 @@ class BlockWarmUp:
 
     def _load_input(self) -> tuple[Any, Tensor]:
         run = self._run
-        data = load_first_samples(run, run.plan.batch_size // run.plan.micro_batches)
+        data = run.plan.load_trial_batch(run.device(0))
         x = extract_model_input(run.task, data)
         return data, to_channels_last(x) if run.plan.channels_last else x

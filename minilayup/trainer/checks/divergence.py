@@ -31,7 +31,7 @@ from ..config.plan import Plan
 from ..results.evaluate import Evaluator, find_non_finite_layer
 from ..results.score import eval_mode
 from .custom_state import is_builtin
-from .preflight import compute_trial_loss
+from .preflight import compute_trial_loss, count_non_finite
 
 # The factors apply to the initial magnitude, or to 1 if that is smaller, because losses and weights may start at zero.
 DOUBTFUL_LOSS_GROWTH = 1e4
@@ -153,9 +153,9 @@ def _find_non_finite_buffers(run: Run, replica: Replica) -> list[str]:
     found = []
     for buffer, initial in zip(replica.buffers(), non_trainable_tensors(run.model), strict=True):
         if address(buffer) != address(initial):
-            counts = _count_non_finite(buffer)
+            counts = count_non_finite(buffer)
             del counts["-inf"]  # A model may build its attention mask during training.
-            if counts and counts - _count_non_finite(initial):
+            if counts and counts - count_non_finite(initial):
                 found.append(names[initial])
     return found
 
@@ -184,18 +184,8 @@ def count_non_finite_state(run: Run) -> Counter[Any]:
         if not isinstance(buffer, Tensor):
             counts.update((index, str(value)) for value in buffer if not math.isfinite(value))
         elif address(buffer) not in in_models:
-            counts.update({(index, value): count for value, count in _count_non_finite(buffer).items()})
+            counts.update({(index, value): count for value, count in count_non_finite(buffer).items()})
     return counts
-
-
-def _count_non_finite(tensor: Tensor) -> Counter[str]:
-    if tensor.is_complex():
-        tensor = torch.view_as_real(tensor.resolve_conj())
-    # The sum needs no extra memory, so test it first. The 8-bit formats are for storage and have no sum.
-    if not tensor.is_floating_point() or tensor.itemsize == 1 or math.isfinite(tensor.detach().sum()):
-        return Counter()
-    tests = {"nan": torch.isnan, "inf": torch.isposinf, "-inf": torch.isneginf}
-    return +Counter({name: int(test(tensor).sum()) for name, test in tests.items()})
 
 
 def _get_own_replicas(run: Run) -> list[Replica]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -97,17 +98,11 @@ def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
             )
 
 
-def load_trial_batch(plan: Plan, device: torch.device, start: int = 0) -> Any:
-    """Return one micro-batch of consecutive training samples, from the index ``start`` on."""
-    indices = torch.arange(plan.batch_size // plan.micro_batches) + start
-    return plan.task.batch(indices % len(plan.task.train), device, plan.seed, 0)
-
-
 def compute_trial_loss(plan: Plan, model: nn.Module, start: int = 0) -> Tensor:
-    """Return a model's loss on the `load_trial_batch`, in the plan's precision and memory format."""
+    """Return a model's loss on the `Plan.load_trial_batch`, in the plan's precision and memory format."""
     device = device_of(model)
     loss_function = apply_formats(plan.task.loss, device, plan.autocast, plan.channels_last)
-    return loss_function(model, load_trial_batch(plan, device, start))
+    return loss_function(model, plan.load_trial_batch(device, start))
 
 
 @contextmanager
@@ -200,13 +195,18 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
 
 def has_nonfinite_values(data: Any) -> bool:
     """Return whether any floating-point tensor in a nested batch contains a NaN or an infinity."""
-    for tensor in tensors(data):
-        if tensor.itemsize == 1:  # The 8-bit formats are for storage and have no sum.
-            continue
-        # The sum needs no extra memory, so test it first. It can also overflow, so confirm element by element.
-        if tensor.is_floating_point() and not math.isfinite(tensor.detach().sum()) and not tensor.isfinite().all():
-            return True
-    return False
+    return any(count_non_finite(tensor) for tensor in tensors(data) if tensor.is_floating_point())
+
+
+def count_non_finite(tensor: Tensor) -> Counter[str]:
+    """Count how often "nan", "inf" and "-inf" occur in a tensor. The result is empty if all values are finite."""
+    if tensor.is_complex():
+        tensor = torch.view_as_real(tensor.resolve_conj())
+    # The sum needs no extra memory, so test it first. The 8-bit formats are for storage and have no sum.
+    if not tensor.is_floating_point() or tensor.itemsize == 1 or math.isfinite(tensor.detach().sum()):
+        return Counter()
+    tests = {"nan": torch.isnan, "inf": torch.isposinf, "-inf": torch.isneginf}
+    return +Counter({name: int(test(tensor).sum()) for name, test in tests.items()})
 
 
 def _check_loss_value(loss: Any, batch: Any) -> None:

@@ -25,7 +25,7 @@ from ..checkpoint.device_rng import get_device_rng_states
 from ..config.plan import Plan
 from .custom_state import walk
 from .divergence import get_magnitude
-from .preflight import check_score, compute_trial_loss, find_unused, isolate_trial, load_trial_batch, try_loss
+from .preflight import check_score, compute_trial_loss, find_unused, isolate_trial, try_loss
 
 
 def probe_model(plan: Plan) -> Traits:
@@ -59,7 +59,7 @@ def probe_model(plan: Plan) -> Traits:
             torch.set_num_threads(1)
         is_stashed = getattr(plan.method, "weights", "live") == "stashed"
         loss_state = _get_loss_state(plan)
-        model, loss = try_loss(observe_loss, plan.model, load_trial_batch(plan, device), stashed=is_stashed)
+        model, loss = try_loss(observe_loss, plan.model, plan.load_trial_batch(device), stashed=is_stashed)
         has_stateful_loss = not loss_state.items() <= _get_loss_state(plan).items()
         initial_loss = float(loss.detach())
         unused = find_unused(model, loss)

@@ -72,3 +72,8 @@ class Plan:
     def frozen_digests(self) -> list[str]:
         """A digest of each frozen parameter of ``model``. Under torchrun, read it only once the ranks have joined."""
         return hash_tensors(get_frozen_parameters(self.model))
+
+    def load_trial_batch(self, device: torch.device, start: int = 0) -> Any:
+        """Return one micro-batch of consecutive training samples, from the index ``start`` on."""
+        indices = torch.arange(self.batch_size // self.micro_batches) + start
+        return self.task.batch(indices % len(self.task.train), device, self.seed, 0)

@@ -29,7 +29,6 @@ from ...weights.flattening import disable_flattening
 from ...weights.hooks import remove_backward_hooks
 from ...weights.memory import Memory, SharedMemory
 from ...weights.replica import Layer, Replica
-from ..checks.preflight import load_trial_batch
 from ..config.plan import Plan
 
 DATA_FRACTION = 0.25  # Of a GPU's free memory after the warm-up, the most that copies of the training set may take.
@@ -107,7 +106,7 @@ def _run_passes(plan: Plan, replica: Replica, clock: Clock, seconds: dict[str, f
     remove_backward_hooks(*model.modules(), *model.parameters())
 
     compute_loss = apply_formats(plan.task.loss, replica.device, plan.autocast, plan.channels_last)
-    batch = load_trial_batch(plan, replica.device)
+    batch = plan.load_trial_batch(replica.device)
     start = now()
     loss = compute_loss(model, batch)
     middle = now()

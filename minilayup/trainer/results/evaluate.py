@@ -270,8 +270,7 @@ class Evaluator:
         """Call the loss once, so that it consumes the test features that hooks have collected."""
         run = self.run
         with preserve_global_state([self._device]):
-            indices = torch.arange(run.budget.batch_size // run.plan.micro_batches)
-            run.task.loss(self._average(snapshot)[0], run.task.batch(indices, self._device, run.seed, 0))
+            run.task.loss(self._average(snapshot)[0], run.plan.load_trial_batch(self._device))
 
     def _report(self, point: Point, model: nn.Module) -> None:
         """Pass an evaluation to the user's callback, which may keep or modify the model."""
