@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor
 
 from ...runtime.run import Run
 from ...weights.copying import address, has_same_values
@@ -28,12 +29,7 @@ def save_buffers(run: Run) -> list[Any]:
 
     Frozen parameters that still equal those of the initial model are not copied. Their entries are None.
     """
-    initial_parameters = get_frozen_parameters(run.model)
-    unchanged = set()
-    for module in _get_local_modules(run):
-        for parameter, initial in zip(get_frozen_parameters(module), initial_parameters, strict=True):
-            if has_same_values(parameter, initial):
-                unchanged.add(address(parameter))
+    unchanged = {address(own) for own, initial in _pair_frozen_parameters(run) if has_same_values(own, initial)}
     return run.memory.save(unchanged)
 
 
@@ -43,9 +39,7 @@ def load_buffers(run: Run, saved: list[Any]) -> None:
     Raises:
         DataError: If the saved buffers do not match those of the run.
     """
-    frozen_pointers: set[int] = set()
-    for module in _get_local_modules(run):
-        frozen_pointers.update(address(parameter) for parameter in get_frozen_parameters(module))
+    frozen_pointers = {address(own) for own, _ in _pair_frozen_parameters(run)}
     frozen_mask = [isinstance(buffer, Tensor) and address(buffer) in frozen_pointers for buffer in run.memory.buffers]
 
     # Checkpoints in format 1 have no entries for frozen parameters.
@@ -56,6 +50,8 @@ def load_buffers(run: Run, saved: list[Any]) -> None:
     run.memory.load(saved)
 
 
-def _get_local_modules(run: Run) -> list[nn.Module]:
-    """Return the modules of the replicas whose weights this process can access."""
-    return [replica.module for replica in run.replicas if replica.is_local]
+def _pair_frozen_parameters(run: Run) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield each frozen parameter of the replicas that this process can access, with that of the initial model."""
+    for replica in run.replicas:
+        if replica.is_local:
+            yield from zip(get_frozen_parameters(replica.module), get_frozen_parameters(run.model), strict=True)

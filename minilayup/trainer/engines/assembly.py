@@ -220,3 +220,8 @@ class Assembly:
         body()
         program.cpu_seconds = time.thread_time() - start
         self._gpu_state.launches.finish(program.index)
+
+
+def get_worker_programs(run: Run, worker: int) -> list[Program]:
+    """Return the results of `Assembly.programs` that a worker's process runs."""
+    return [program for program in run.trace.programs if program.worker % run.workers == worker]

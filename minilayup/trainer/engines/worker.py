@@ -41,7 +41,7 @@ from ...runtime.scheduling.threads import ProgramError, Stop
 from ...weights.memory import SharedMemory
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..config.plan import Plan
-from .assembly import Assembly
+from .assembly import Assembly, get_worker_programs
 
 COLLECTIVE_TIMEOUT = timedelta(days=1)  # A collective waits during evaluations. The parent detects hung workers.
 
@@ -182,7 +182,8 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection, state_pipe: Conne
     run._on_warning = messages.add
     run.trace.load(config.trace_counts)
     clock.share_pauses(config.pause_state)
-    programs = [program for program in assembly.programs() if program.worker % run.workers == rank]
+    assembly.programs()
+    programs = get_worker_programs(run, rank)
     run.model_states.device = config.device
     run.model_states.load(unpack(config.model_states))
     devices = plan.devices if run.workers == 1 else [config.device]  # a model in blocks spans all devices

@@ -21,6 +21,7 @@ from ...runtime.run import Run
 from ...runtime.scheduling.clocks import RealClock, make_pause_state
 from ...runtime.scheduling.threads import ProgramError
 from . import worker
+from .assembly import get_worker_programs
 from .segments import Segment
 
 STARTUP_TIMEOUT = 120.0  # minimum seconds to wait for workers; importing PyTorch from a cold disk is slow
@@ -296,5 +297,4 @@ class WorkerPool:
 
     def _get_last_heartbeat(self, rank: int) -> float:
         """Return the clock time of the latest heartbeat from any thread of a worker."""
-        run = self._run
-        return max(run.heartbeats[p.index] for p in run.trace.programs if p.worker % run.workers == rank)
+        return max(self._run.heartbeats[program.index] for program in get_worker_programs(self._run, rank))

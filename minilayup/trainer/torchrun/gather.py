@@ -11,6 +11,7 @@ import torch
 from ...errors import Diverged
 from ...weights.copying import copy_model, has_same_values
 from ...weights.memory import is_compatible
+from ..engines.assembly import get_worker_programs
 from ..results.evaluate import separate_weights
 from ..results.result import Point, Result
 from .evaluation import RankEvaluator
@@ -96,10 +97,8 @@ class DistributedEvaluator(RankEvaluator):
     def _make_final_report(self) -> dict[str, Any]:
         """Return this rank's trace and overflow count. They span all checkpoints, so they are sent only once."""
         run = self.run
-        traces = {}
-        for program in run.trace.programs:
-            if program.worker % run.workers == self._mesh.rank:
-                traces[program.index] = run.trace.export(program.index)
+        programs = get_worker_programs(run, self._mesh.rank)
+        traces = {program.index: run.trace.export(program.index) for program in programs}
         loss_scale = run.replicas[self._mesh.rank].loss_scale
         return {"traces": traces, "overflows": loss_scale.overflows if loss_scale else 0}
 

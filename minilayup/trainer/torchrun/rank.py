@@ -24,7 +24,7 @@ from ...runtime.scheduling.threads import Program, ProgramError
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..checkpoint.group import Group
 from ..config.plan import Plan
-from ..engines.assembly import Assembly
+from ..engines.assembly import Assembly, get_worker_programs
 from ..engines.segments import Segment
 from .engine import Torchrun, report_startup_errors
 from .evaluation import RankClock
@@ -128,7 +128,8 @@ class RankRunner(Group):
             segment.state = rejoin_lost_ranks(self.plan, segment.state, self.rank)
 
         clock = RankClock()
-        assembly, programs = self._set_up(segment, clock)
+        assembly = self._set_up(segment, clock)
+        programs = get_worker_programs(self.run, self.rank)
         self._check_peers()
         clock.rng_state = segment.rng_states.get("process")
 
@@ -178,15 +179,15 @@ class RankRunner(Group):
         assert isinstance(self.run.transport, MeshTransport)
         return self.run.transport
 
-    def _set_up(self, segment: Segment, clock: RankClock) -> tuple[Assembly, list[Program]]:
-        """Build the `Run` for a `Segment`, attach it to the `Mesh` and return this rank's `Program` objects."""
+    def _set_up(self, segment: Segment, clock: RankClock) -> Assembly:
+        """Build the `Run` and its programs for a `Segment`, and attach it to the `Mesh`."""
         mesh = self.mesh
         assembly = assemble_rank(self.plan, self.rank, clock, mesh, segment.until)
         run = assembly.run
         evaluator = assembly.evaluator
         assert isinstance(run.transport, MeshTransport)
         assert isinstance(evaluator, DistributedEvaluator)
-        programs = [program for program in assembly.programs() if program.worker % run.workers == self.rank]
+        assembly.programs()
         check_replica_count(self.plan.method, len(run.replicas))
 
         if segment.state is not None:
@@ -210,7 +211,7 @@ class RankRunner(Group):
         mesh.poll_progress = self._poll_progress
         for peer, reason in dict(mesh.lost).items():  # Lost since the rendezvous, perhaps in an earlier segment.
             self._on_peer_lost(peer, reason)
-        return assembly, programs
+        return assembly
 
     def _start_clock(self, segment: Segment, clock: RankClock, programs: list[Program]) -> None:
         """Wait until the threads of all ranks have warmed up, then start measuring time."""
