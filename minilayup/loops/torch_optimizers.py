@@ -177,7 +177,7 @@ def get_state_tensors(optimizers: Iterable[Optimizer]) -> list[Tensor]:
     """Return the tensors in the state of some optimizers and of those that they wrap."""
     found = []
     for optimizer in optimizers:
-        found += tensors(list(getattr(optimizer, "state", {}).values()))
+        found += tensors(getattr(optimizer, "state", None))
         found += get_state_tensors(get_inner_optimizers(optimizer))
     return found
 

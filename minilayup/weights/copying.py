@@ -156,16 +156,16 @@ def copy_model(
 
 
 def find_overlap(parameters: Iterable[tuple[str, Tensor]]) -> tuple[str, str] | None:
-    """Return the names of two parameters that share memory, as after tying their ``.data``, or None."""
+    """Return the names of two parameters that share their ``.data`` and are not both frozen, or None."""
     # Of a tensor with gaps, only the first element is certain to be in the range.
     ranges = sorted(
-        (str(p.device), address(p), p.nbytes if is_dense(p) else 1, name)
+        (str(p.device), address(p), p.nbytes if is_dense(p) else 1, name, p.requires_grad)
         for name, p in parameters
         if not is_lazy(p) and p.numel() and p.layout == torch.strided
-        if not p.is_meta and not hasattr(p, "__tensor_flatten__")
+        if not p.is_meta and not p.is_nested and not hasattr(p, "__tensor_flatten__")
     )
-    for (device, start, size, first), (next_device, next_start, _, second) in pairwise(ranges):
-        if device == next_device and next_start < start + size:
+    for (device, start, size, first, trains), (next_device, next_start, _, second, next_trains) in pairwise(ranges):
+        if device == next_device and next_start < start + size and (trains or next_trains):
             return first, second
     return None
 

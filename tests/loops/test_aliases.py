@@ -318,6 +318,17 @@ def test_parameters_tied_through_data_train_as_in_plain_pytorch(form, name, froz
     assert_same_weights(model, reference, atol=0 if form else 1e-6)
 
 
+def test_tied_frozen_parameters_delay_no_update():
+    model = make_tied_through_data()
+    model[1:4].requires_grad_(False)
+    before = model[4].weight.clone()
+    is_updated = []
+    model[0].weight.register_hook(lambda grad: is_updated.append(not model[4].weight.equal(before)))
+    with lu.layerwise(model, RULE):
+        train(model, make_batches(1))
+    assert is_updated == [True]
+
+
 @pytest.mark.parametrize(("context", "rule"), [(lu.layerwise, FlatSGD()), (lu.layup, RULE)])
 def test_flat_storage_rejects_parameters_that_it_would_untie(context, rule):
     model = make_tied_through_data()
