@@ -7,7 +7,7 @@ For a custom topology, pass a networkx graph as ``topology=``. To add a named on
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from .errors import ArgumentError, choose
 from .weights.memory import SPARSE_FROM
@@ -28,8 +28,10 @@ class OtherWorkers(Sequence[int]):
     def __len__(self) -> int:
         return len(self._positions)
 
-    def __getitem__(self, index: int) -> int:  # type: ignore[override]  # Nothing takes a slice.
+    def __getitem__(self, index: Any) -> Any:
         position = self._positions[index]
+        if isinstance(position, range):
+            return [self[k] for k in position]
         return position + (position >= self._worker)
 
 

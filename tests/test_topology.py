@@ -30,4 +30,4 @@ def test_named_topologies_have_the_documented_peers(name, expected):
 @pytest.mark.parametrize("workers", [1, 5, 130])
 def test_compact_peers_equal_the_lists(workers):
     for compact, listed in zip(find_peers("complete", workers), peers_of("complete", workers), strict=True):
-        assert (list(compact), bool(compact)) == (listed, bool(listed))
+        assert (list(compact), compact[-2:], bool(compact)) == (listed, listed[-2:], bool(listed))

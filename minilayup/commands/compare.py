@@ -85,6 +85,7 @@ def compare(
     probability: Probability = None,
 ) -> None:
     """Compare methods on Fashion-MNIST, with equal tuning and significance tests."""
+    # This must be the first statement, so that the options are the only local variables.
     given = {name: value for name, value in locals().items() if value is not None}
     with plain_errors():
         if preset is None:

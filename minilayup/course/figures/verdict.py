@@ -31,10 +31,11 @@ def verdict(ratios: Sequence[float | None], times: float) -> str:
     A ratio is None if a run missed the target score. The result is a key of `VERDICT_TEXT`, and applies only to the
     setting that was measured.
     """
-    if None in ratios or len(ratios) < 2:
+    reached = [ratio for ratio in ratios if ratio is not None]
+    if len(reached) < len(ratios) or len(reached) < 2:
         return "cannot be told"
 
-    _, low, high = interval(ratios)  # type: ignore[arg-type]
+    _, low, high = interval(reached)
     if low >= times:
         return "holds"
     if high < times:
@@ -44,11 +45,13 @@ def verdict(ratios: Sequence[float | None], times: float) -> str:
 
 def describe_verdict(ratios: Sequence[float | None], times: float) -> str:
     """Describe the claimed speedup, the measured speedup with its confidence interval, and the verdict."""
-    if misses := ratios.count(None):
+    reached = [ratio for ratio in ratios if ratio is not None]
+    if len(reached) < len(ratios):
+        misses = len(ratios) - len(reached)
         measured = f"no interval, because a run missed the target with {misses} of {len(ratios)} seeds"
-    elif len(ratios) == 1:
-        measured = f"{ratios[0]:.2f} from one seed, which gives no interval"
+    elif len(reached) == 1:
+        measured = f"{reached[0]:.2f} from one seed, which gives no interval"
     else:
-        mean, low, high = interval(ratios)  # type: ignore[arg-type]
+        mean, low, high = interval(reached)
         measured = f"{mean:.2f} (95% confidence interval {low:.2f} to {high:.2f})"
     return f"Claimed: {times:g}. Measured: {measured}. Verdict: {VERDICT_TEXT[verdict(ratios, times)]}."

@@ -70,7 +70,7 @@ def plot_regimes(cells: list[dict[str, Any]]) -> Figure:
                 Rectangle(corner, 0.96, 0.94, fill=False, edgecolor=colors[rivals[0]], hatch="//", alpha=0.3)
             )
 
-        bound = "≥ " if cell["misses"] else "≤ " if cell["upper_bounds"] else ""
+        bound = "≥ " if cell["misses"] else "≤ " if cell.get("upper_bounds") else ""
         time = f"{bound}{cell['seconds']:.0f} s"
         axes.text(x, y + 0.4, f"{cell['fastest']}, {time}", ha="center", va="top", weight="bold")
         ties = "\n".join(", ".join(cell["ties"][k : k + 2]) for k in range(0, len(cell["ties"]), 2))

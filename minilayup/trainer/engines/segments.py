@@ -295,7 +295,7 @@ def run_segments(
             if size > COLLECT_ABOVE_BYTES:
                 gc.collect()  # runs contain reference cycles
 
-    segment.state = None
+    segment.state = segment.watch = None  # The result keeps the segment, to collect a checkpoint from it.
     result = evaluator.result(settings)
     result.unsaved = unsaved
     if health.defect:

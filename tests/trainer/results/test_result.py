@@ -1,7 +1,9 @@
 """The `Result` class: counters, summary, learning curve and JSON export."""
 
+import gc
 import json
 import math
+import weakref
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -180,3 +182,15 @@ def test_accuracy_equal_to_the_target_meets_it(batch_size):
         result = lu.train(task, lu.SGD(), samples=60, target=target, batch_size=batch_size, progress=False)
         assert (result.samples, result.to_target(target, "samples")) == (0, 0)
         assert result.to_target(target + 1e-4) == float("inf")
+
+
+def test_result_does_not_keep_the_watch_callback():
+    def watch(handle):
+        pass
+
+    reference = weakref.ref(watch)
+    result = train(lu.LayUp(2), watch=watch)
+    del watch
+    gc.collect()
+    assert result.state is not None
+    assert reference() is None
