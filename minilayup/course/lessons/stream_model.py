@@ -14,12 +14,12 @@ race is reported even if the modeled durations happen to hide it.
 
 from __future__ import annotations
 
-import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -97,29 +97,28 @@ class Problem(NamedTuple):
     line: str
 
 
-@dataclass
+@dataclass(eq=False)
 class _Block:
-    """The allocator's record of a GPU tensor's memory."""
+    """The GPU memory that a tensor shares with its views. It is freed with the last of them."""
 
-    stream: int
+    stream: Stream  # The stream that allocated it.
+    numel: int
+    nbytes: int
     previous_uses: list[Operation]  # Of the freed tensors whose memory this may be.
     uses: list[Operation] = field(default_factory=list)
     writes: list[Operation] = field(default_factory=list)
     recorded: set[int] = field(default_factory=set)
 
-
-@dataclass(eq=False)
-class _Memory:
-    """The memory that a tensor shares with its views. It is freed with the last of them. Pinned memory has no block."""
-
-    block: _Block | None
+    def __del__(self) -> None:
+        protected = self.recorded - {self.stream.index}
+        self.stream.freed_uses += [use for use in self.uses if use.stream not in protected]
 
 
 class _ModelTensor(Tensor):
     """A CPU tensor that stands for one in GPU memory or in pinned host memory."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
-    memory: _Memory
+    block: _Block | None  # None for pinned memory.
 
     @property
     def device(self) -> torch.device:  # type: ignore[override]
@@ -127,12 +126,12 @@ class _ModelTensor(Tensor):
 
     @property
     def is_cuda(self) -> bool:  # type: ignore[override]
-        return self.memory.block is not None
+        return self.block is not None
 
     def record_stream(self, stream: Any) -> None:
-        if self.memory.block is None:
+        if self.block is None:
             raise RuntimeError("record_stream works only on GPU tensors. Call it on the result of the copy.")
-        self.memory.block.recorded.add(_get_index(stream))
+        self.block.recorded.add(_get_index(stream))
 
 
 class _Marker:
@@ -163,6 +162,7 @@ class Stream(_Marker):
     def __init__(self, model: StreamModel) -> None:
         super().__init__(model)
         self.index = len(model.streams)
+        self.freed_uses: list[Operation] = []  # Of the freed memory that this stream may reuse.
         self._previous: list[Stream] = []
         model.streams.append(self)
 
@@ -219,6 +219,7 @@ class StreamModel(TorchFunctionMode):
         host: The work that the host has waited for.
         operations: All operations, in the order of their launch.
         problems: The races and blocking calls so far.
+        blocks: The GPU memory that is allocated.
         pool: The streams that `Stream` returns before it creates more. PyTorch also reuses the streams of a pool.
     """
 
@@ -228,12 +229,11 @@ class StreamModel(TorchFunctionMode):
         self.host = START
         self.operations: list[Operation] = []
         self.problems: list[Problem] = []
+        self.blocks: WeakSet[_Block] = WeakSet()
         self.pool: list[Stream] = []
         self._current = Stream(self)
-        self._bytes = 0
         self._calls = 0
         self._copies_end_ms = 0.0
-        self._freed_uses: dict[int, list[Operation]] = {}  # By the stream that may reuse the memory.
 
     def __str__(self) -> str:
         return "\n".join(dict.fromkeys(problem.description for problem in self.problems)) or "no race"
@@ -256,7 +256,7 @@ class StreamModel(TorchFunctionMode):
     StreamContext = stream
 
     def memory_allocated(self, device: Any = None) -> int:
-        return self._bytes
+        return sum(block.nbytes for block in self.blocks)
 
     def synchronize(self, device: Any = None) -> None:
         for stream in self.streams:
@@ -281,21 +281,13 @@ class StreamModel(TorchFunctionMode):
 
     def pin(self, tensor: Tensor) -> Tensor:
         """Return a host tensor that counts as pinned."""
-        return _wrap(tensor, _Memory(None))
+        return _wrap(tensor, None)
 
     def allocate(self, values: Tensor) -> Tensor:
         """Allocate a GPU tensor on the current stream. No operation has written it yet."""
-        stream = self._current.index
-        block = _Block(stream, previous_uses=list(self._freed_uses.get(stream, ())))
-        memory = _Memory(block)
-        weakref.finalize(memory, self._free, block, values.nbytes)
-        self._bytes += values.nbytes
-        return _wrap(values, memory)
-
-    def _free(self, block: _Block, size: int) -> None:
-        self._bytes -= size
-        unprotected = [use for use in block.uses if use.stream == block.stream or use.stream not in block.recorded]
-        self._freed_uses.setdefault(block.stream, []).extend(unprotected)
+        block = _Block(self._current, values.numel(), values.nbytes, list(self._current.freed_uses))
+        self.blocks.add(block)
+        return _wrap(values, block)
 
     def launch(
         self,
@@ -326,14 +318,14 @@ class StreamModel(TorchFunctionMode):
         operation = Operation(name, stream.index, stream.progress)
         self.operations.append(operation)
         if has_workspace:
-            self._freed_uses.setdefault(stream.index, []).append(operation)
+            stream.freed_uses.append(operation)
 
         for block in _get_blocks(reads):
             self._report_race("read", operation, block.writes, "may read a tensor before {} has written it")
             block.uses.append(operation)
         for block in _get_blocks(writes):
             self._report_race("write", operation, block.uses, "may overwrite a tensor that {} still uses")
-            kind = "unrecorded" if block.stream == stream.index else "reuse"
+            kind = "unrecorded" if block.stream.index == stream.index else "reuse"
             self._report_race(kind, operation, block.previous_uses, "may reuse freed memory that {} still uses")
             block.uses.append(operation)
             block.writes.append(operation)
@@ -429,7 +421,7 @@ class StreamModel(TorchFunctionMode):
                 return value
             for tensor in inputs:
                 if tensor.untyped_storage().data_ptr() == value.untyped_storage().data_ptr():
-                    return _wrap(value, tensor.memory)
+                    return _wrap(value, tensor.block)
             if not is_on_gpu:
                 return self.pin(value) if is_pinned else value
             output = self.allocate(value)
@@ -454,9 +446,9 @@ def _get_index(stream: Any) -> int:
     return stream.index
 
 
-def _wrap(values: Tensor, memory: _Memory) -> Tensor:
+def _wrap(values: Tensor, block: _Block | None) -> Tensor:
     tensor = values.as_subclass(_ModelTensor)
-    tensor.memory = memory
+    tensor.block = block
     return tensor
 
 
@@ -470,4 +462,4 @@ def _is_pinned(tensor: Tensor) -> bool:
 
 
 def _get_blocks(tensors: Sequence[Any]) -> list[_Block]:
-    return [tensor.memory.block for tensor in tensors if isinstance(tensor, _ModelTensor) and tensor.memory.block]
+    return [tensor.block for tensor in tensors if isinstance(tensor, _ModelTensor) and tensor.block]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from unittest import mock
@@ -91,7 +90,7 @@ def plot_prefetch(prefetch: Prefetch) -> Chart:
     with open_canvas(1.8) as canvas:
         axes = canvas.subplots()
         for name, ms, color in (("a copy", COPY_MS, "#9ED9C9"), (STEP, STEP_MS, "#9EC9E2")):
-            for batch, operation in enumerate(operation for operation in cuda.operations if operation.name == name):
+            for batch, operation in enumerate(_find_operations(cuda, name)):
                 lane = f"side stream {operation.stream} (copies)" if operation.stream else "default stream (steps)"
                 bar = axes.barh(lane, ms, left=operation.done.ms - ms, color=color, edgecolor="black")
                 axes.bar_label(bar, [str(batch)], label_type="center")
@@ -104,15 +103,12 @@ def plot_prefetch(prefetch: Prefetch) -> Chart:
 class _CountingModel(StreamModel):
     """A model that counts the batches on the GPU by their size, because one tensor can hold many of them."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.peak_batches = 0
-        self._batches: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
+    peak_batches = 0
 
     def allocate(self, values: Tensor) -> Tensor:
         tensor = super().allocate(values)
-        self._batches[tensor.memory] = values.numel() // BATCH_SHAPE.numel()  # type: ignore[attr-defined]
-        self.peak_batches = max(self.peak_batches, sum(self._batches.values()))
+        batches = sum(block.numel // BATCH_SHAPE.numel() for block in self.blocks)
+        self.peak_batches = max(self.peak_batches, batches)
         return tensor
 
 
@@ -186,8 +182,12 @@ def _check_problems(cuda: _CountingModel) -> None:
         )
 
 
+def _find_operations(cuda: StreamModel, name: str) -> list[Operation]:
+    return [operation for operation in cuda.operations if operation.name == name]
+
+
 def _check_overlap(cuda: StreamModel, reads_loss: bool) -> None:
-    steps = [operation for operation in cuda.operations if operation.name == STEP]
+    steps = _find_operations(cuda, STEP)
     if steps[-1].done.ms <= ALLOWED_MS:
         return
     loop = "that calls loss.item() after every step" if reads_loss else "that never waits for the GPU"
@@ -200,7 +200,7 @@ def _describe_time(cuda: StreamModel) -> str:
 
 
 def _explain_lost_overlap(cuda: StreamModel, steps: list[Operation], reads_loss: bool) -> str:
-    copies = [operation for operation in cuda.operations if operation.name == "a copy"]
+    copies = _find_operations(cuda, "a copy")
     if any(copy.stream == 0 for copy in copies[1:]):
         return "Your copies and the steps are on the same stream, which runs them in order. Copy on a side stream."
     if len(copies) > BATCHES:
