@@ -12,7 +12,7 @@ from typing import Any
 from ..exercise import TIMEOUT_HINT, Asked, Exercise, Verdict, is_number
 from ..figures.interleaving import ETA, START, WRITES, interleave
 from .checking import Problem, expects, in_case, is_within, require_form, require_function, require_keys
-from .locking import REAL_WAIT_HINT, Trial, Update
+from .locking import REAL_WAIT_HINT, Update, run_schedule
 
 ADD, STORE = WRITES
 INTERLEAVING_PARAMETERS = {
@@ -137,16 +137,12 @@ def _run_schedules(answer: Update) -> str:
     for cycle in (*permutations(range(4), 2), *permutations(range(4), 3)):
         schedules.append([[(cycle[k - 1], j)] for k, j in enumerate(cycle)])
 
-    updates = 0
-    lost = 0
-    stale = 0
+    outcomes = []
     for number, pairs in enumerate(schedules):
         with in_case(f"in schedule {number + 1} of {len(schedules)}"):
-            trial = Trial(answer, pairs, seed=number if number < SCHEDULES else None)
-        updates += trial.updates
-        lost += trial.lost
-        stale += trial.stale
+            outcomes.append(run_schedule(answer, pairs, seed=number if number < SCHEDULES else None))
 
+    updates, lost, stale, _ = map(sum, zip(*outcomes))
     if stale:
         yours = f"of {updates} weight updates in {len(schedules)} schedules, {lost} are lost and {stale} are stale"
         raise Problem(yours, HINTS["lost" if lost else "stale"])
@@ -155,7 +151,7 @@ def _run_schedules(answer: Update) -> str:
         raise Problem("no write is stale, but the weights end with wrong values", hint)
 
     for a, b, c, d in permutations(range(4)):
-        if Trial(answer, [[(a, b)], [(c, d)]], seed=None).seconds > 1.5:  # Each update takes about 1 s.
+        if run_schedule(answer, [[(a, b)], [(c, d)]], seed=None).seconds > 1.5:  # Each update takes about 1 s.
             raise Problem(f"the updates {a, b} and {c, d} share no weight, but one waits for the other", HINTS["slow"])
 
     return f"0 of {updates} updates are lost or stale in {len(schedules)} schedules, and no worker waits unnecessarily"

@@ -6,10 +6,11 @@ import inspect
 import random
 import sys
 import threading
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...runtime.scheduling.clocks import VirtualClock
 from ...runtime.scheduling.threads import Clock, Program
@@ -75,16 +76,8 @@ REAL_WAIT_HINT = "The check runs on the virtual clock, which cannot schedule it.
 MAX_LINES = 20_000  # The student's lines per worker and schedule. A correct answer needs a few hundred.
 
 
-class Trial:
-    """One simulated schedule in which workers update pairs of shared numbers with a student's function.
-
-    The constructor runs the schedule, and raises an exception if it does not finish. An update of a pair counts as two
-    updates, one per number.
-
-    Args:
-        update: The student's function.
-        pairs: For each worker, the index pairs that it updates.
-        seed: The seed for random pauses between a worker's updates, or None for no pauses.
+class Outcome(NamedTuple):
+    """The result of one schedule. An update of a pair counts as two updates, one per number.
 
     Attributes:
         updates: The number of updates in the schedule.
@@ -93,63 +86,70 @@ class Trial:
         seconds: The duration in virtual seconds.
     """
 
-    def __init__(self, update: Update, pairs: Sequence[Sequence[Sequence[int]]], seed: int | None) -> None:
-        self._update = update
-        self._seed = seed
-        self._clock = VirtualClock()
-        self._locks = [Lock(self._clock, self._require_no_real_lock) for _ in range(4)]
-        self._real_locks = _find_real_locks(update)
-        self._numbers = SharedNumbers(self._clock)
+    updates: int
+    lost: int
+    stale: int
+    seconds: float
 
-        if not run_threads(self._clock, [partial(self._work, worker, own) for worker, own in enumerate(pairs)]):
-            waits = sorted((p.worker, k) for k, lock in enumerate(self._locks) for p in lock.waiting)
-            raise Problem(
-                "deadlock: " + "; ".join(f"worker {worker} waits for lock {k}" for worker, k in waits),
-                "Which locks does each worker hold while it waits, and in which order does it acquire them?",
-            )
 
-        self.seconds = self._clock.ended
-        touched = [k for updates in pairs for pair in updates for k in pair]
-        self.updates = len(touched)
-        # Every update that survives subtracts 1.
-        self.lost = sum(abs(number + touched.count(k)) for k, number in enumerate(self._numbers))
-        self.stale = self._numbers.stale
+def run_schedule(update: Update, pairs: Sequence[Sequence[Sequence[int]]], seed: int | None) -> Outcome:
+    """Let workers update pairs of shared numbers with a student's function, and raise `Problem` if they cannot finish.
 
-    def _work(self, worker: int, pairs: Sequence[Sequence[int]]) -> None:
-        rng = random.Random(f"worker {worker} of {self._seed}")
-        calls = 0
+    Args:
+        update: The student's function.
+        pairs: For each worker, the index pairs that it updates.
+        seed: The seed for random pauses between a worker's updates, or None for no pauses.
+    """
+    clock = VirtualClock()
+    on_switch = partial(_require_unowned, _find_real_locks(update))
+    locks = [Lock(clock, on_switch) for _ in range(4)]
+    numbers = SharedNumbers(clock)
+    calls = Counter[int]()  # Of `compute`, in each worker's current update.
 
-        def compute(first: int, second: int) -> tuple[int, int]:
-            """Decrement both numbers and return them. This takes one virtual second, in which other workers run."""
-            nonlocal calls
-            calls += 1
-            self._require_no_real_lock()
-            self._numbers.begin(worker)
-            self._clock.sleep(1.0)
-            return first - 1, second - 1
+    def compute(first: int, second: int) -> tuple[int, int]:
+        """Decrement both numbers and return them. This takes one virtual second, in which other workers run."""
+        worker = clock.program.worker
+        calls[worker] += 1
+        on_switch()
+        numbers.begin(worker)
+        clock.sleep(1.0)
+        return first - 1, second - 1
 
+    def work(worker: int) -> None:
+        rng = random.Random(f"worker {worker} of {seed}")
         sys.settrace(_limit_lines(MAX_LINES))
         try:
-            for i, j in pairs:
-                if self._seed is not None:
-                    self._clock.sleep(rng.random())
-                calls = 0
-                self._update(i, j, self._numbers, self._locks, compute)
-                if calls != 1:
+            for i, j in pairs[worker]:
+                if seed is not None:
+                    clock.sleep(rng.random())
+                update(i, j, numbers, locks, compute)
+                if (count := calls.pop(worker, 0)) != 1:
                     hint = "Call compute(first, second) exactly once, with the values that you read."
-                    raise Problem(f"an update calls compute {calls} times", hint)
-                held = [k for k, lock in enumerate(self._locks) if lock.holder is self._clock.program]
-                if held:
-                    hint = "Release every lock that you acquire."
-                    raise Problem(f"after its update, worker {worker} still holds lock {held[0]}", hint)
+                    raise Problem(f"an update calls compute {count} times", hint)
+                for k, lock in enumerate(locks):
+                    if lock.holder is clock.program:
+                        hint = "Release every lock that you acquire."
+                        raise Problem(f"after its update, worker {worker} still holds lock {k}", hint)
         finally:
             sys.settrace(None)
 
-    def _require_no_real_lock(self) -> None:
-        """Raise `Problem` if a worker gives way while it holds a real lock. One that guards a log is free by then."""
-        for name, lock in self._real_locks.items():
-            if threading.Condition(lock)._is_owned():  # type: ignore[attr-defined]
-                raise Problem(f"a worker holds {name}", REAL_WAIT_HINT)
+    if not run_threads(clock, [partial(work, worker) for worker in range(len(pairs))]):
+        waits = sorted((program.worker, k) for k, lock in enumerate(locks) for program in lock.waiting)
+        raise Problem(
+            "deadlock: " + "; ".join(f"worker {worker} waits for lock {k}" for worker, k in waits),
+            "Which locks does each worker hold while it waits, and in which order does it acquire them?",
+        )
+
+    touched = [k for updates in pairs for pair in updates for k in pair]
+    lost = sum(abs(number + touched.count(k)) for k, number in enumerate(numbers))  # Each surviving update subtracts 1.
+    return Outcome(len(touched), lost, numbers.stale, clock.ended)
+
+
+def _require_unowned(real_locks: dict[str, Any]) -> None:
+    """Raise `Problem` if a worker gives way while it holds a real lock. One that guards a log is free by then."""
+    for name, lock in real_locks.items():
+        if threading.Condition(lock)._is_owned():  # type: ignore[attr-defined]
+            raise Problem(f"a worker holds {name}", REAL_WAIT_HINT)
 
 
 class SharedNumbers(list[int]):

@@ -10,6 +10,7 @@ import inspect
 import json
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NoReturn
 
@@ -52,29 +53,28 @@ class PeerFailed(BaseException):
     """A signal that the other rank has stopped with an error, which that rank reports."""
 
 
+@dataclass(eq=False, repr=False)
 class DeferredWork:
     """The handle of a collective, which runs as late as possible: on `wait`, or before a later collective.
 
     An answer that reads the result of an asynchronous collective too early therefore fails on every run.
 
     Attributes:
-        call: The collective and the arguments that must match between the ranks.
-        location: The student's line that called it.
+        description: The collective, its arguments and the student's line that called it.
+        tensor: The tensor that it operates on, if it has only one.
+        run: The function that executes it.
+        queue: This rank's unfinished collectives, in the order of their calls.
     """
 
-    def __init__(self, queue: deque[DeferredWork], run: Callable[[str, str], None], call: str, tensor: Any) -> None:
-        self.call = call
-        self.location = locate_caller()
-        self._queue = queue
-        self._run = run
-        self._tensor = tensor
-        self._snapshot = tensor.detach().clone() if isinstance(tensor, Tensor) else None
-        queue.append(self)
+    description: str
+    tensor: Any
+    run: Callable[[], None]
+    queue: deque[DeferredWork]
 
     def wait(self, timeout: object = None) -> bool:
         """Run this collective and all earlier ones."""
-        while self in self._queue:
-            self._queue.popleft()._execute()
+        while self in self.queue:
+            self.queue.popleft().run()
         return True
 
     def is_completed(self) -> bool:
@@ -85,16 +85,8 @@ class DeferredWork:
         """Complete the collective, and return a future that holds its tensor."""
         self.wait()
         future: torch.futures.Future[list[Any]] = torch.futures.Future()
-        future.set_result([self._tensor])
+        future.set_result([self.tensor])
         return future
-
-    def _execute(self) -> None:
-        if self._snapshot is not None and not torch.allclose(self._snapshot, self._tensor, 0, 0, equal_nan=True):
-            raise Violation(
-                f"a tensor is modified while {self.call} from {self.location} is still using it",
-                "After a call with async_op=True, leave the tensor unchanged until wait() has returned.",
-            )
-        self._run(self.call, self.location)
 
 
 class Lockstep:
@@ -134,9 +126,8 @@ class Lockstep:
     def finish(self) -> None:
         """Check that the student's function has left no collective unfinished on either rank."""
         if self._pending:
-            work = self._pending[0]
             raise Violation(
-                f"{work.call} from {work.location} is never waited for",
+                f"{self._pending[0].description} is never waited for",
                 "With async_op=True, the result is ready only after you call wait() on the returned handle.",
             )
         self._compare(RETURNED, "")
@@ -148,13 +139,24 @@ class Lockstep:
     def _call_collective(self, name: str, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         arguments = inspect.signature(collective).bind(*args, **kwargs).arguments
         is_async = arguments.pop("async_op", False)
+        call = _describe_call(name, arguments)
+        location = locate_caller()
+        description = f"{call} from {location}"
+        tensor: Any = arguments.get("tensor")
+        snapshot = tensor.detach().clone() if isinstance(tensor, Tensor) else None
 
-        def run(call: str, location: str) -> None:
+        def run() -> None:
+            if snapshot is not None and not torch.allclose(snapshot, tensor, 0, 0, equal_nan=True):
+                raise Violation(
+                    f"a tensor is modified while {description} is still using it",
+                    "After a call with async_op=True, leave the tensor unchanged until wait() has returned.",
+                )
             self._compare(f"calls {call}", location)
             with torch.no_grad():
                 collective(**arguments)
 
-        work = DeferredWork(self._pending, run, _describe_call(name, arguments), arguments.get("tensor"))
+        work = DeferredWork(description, tensor, run, self._pending)
+        self._pending.append(work)
         if is_async:
             return work
         work.wait()

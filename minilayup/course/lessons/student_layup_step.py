@@ -168,11 +168,10 @@ def check_layup_step(answer: Any) -> str | Verdict:
     initial_hooks = cluster.count_hooks()
     case = ""
     try:
-        leftover: dict[int, dict[int, Tensor]] = {}
         with cluster.monitor, suppress(Aborted):  # An exception in a step also aborts this thread's wait for it.
             for number, (worker, peer) in enumerate(SCHEDULE, start=1):
                 case = f"call {number} (worker {worker}, peer={peer})"
-                leftover[worker] = _check_step(cluster, worker, peer, leftover.get(worker, {}))
+                _check_step(cluster, worker, peer)
             case = "worker 2 averages with worker 0, which is in the middle of its backward pass"
             _check_concurrent_steps(cluster)
             case = "another worker takes a step while worker 0 is in the middle of an update"
@@ -190,11 +189,9 @@ def check_layup_step(answer: Any) -> str | Verdict:
     return f"{len(SCHEDULE)} consecutive and 2 overlapping steps match LayUp, layer by layer"
 
 
-def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[int, Tensor]) -> dict[int, Tensor]:
-    """Run one step, raise `Problem` if it deviates from LayUp, and return its gradients.
-
-    ``previous`` holds the gradients of the worker's previous step.
-    """
+def _check_step(cluster: Cluster, worker: int, peer: int | None) -> None:
+    """Run one step, and raise `Problem` if it deviates from LayUp."""
+    previous = cluster.records[worker].gradients
     cluster.finish(cluster.start(worker, peer))
     record = cluster.records[worker]
     after = cluster.copy_weights()
@@ -219,7 +216,6 @@ def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[
 
     _check_storage(cluster)
     _check_timing(record, after, worker)
-    return record.gradients
 
 
 def _check_storage(cluster: Cluster) -> None:
@@ -334,40 +330,36 @@ def _diagnose_exchange(
     if not is_close(old[other], new[other]):
         return f"changes in replica {other}", "Average only with replicas[peer], using the peer of the current step."
 
-    for own, theirs, description, hint in _list_wrong_exchanges(old[worker], old[peer], LR * gradient, peer):
-        if is_close(new[worker], own) and is_close(new[peer], theirs):
-            return description, hint
-    if is_close(new[worker] + new[peer], old[worker] - LR * gradient + old[peer]):
-        return "differs between the two replicas afterward", "The sum is conserved, but each must move exactly halfway."
-    return "changes the sum of the two replicas", "One replica must gain exactly what the other one loses."
-
-
-def _list_wrong_exchanges(
-    own: Tensor, theirs: Tensor, update: Tensor, peer: int
-) -> Iterator[tuple[Tensor, Tensor, str, str]]:
-    """Yield (worker's value, peer's value, description, hint) for each common mistake in the exchange."""
-    updated = own - update
+    theirs = old[peer]
+    updated = old[worker] - LR * gradient
     midpoint = (updated + theirs) / 2
-    early = (own + theirs) / 2
+    early = (old[worker] + theirs) / 2
 
     if peer == 0:
-        hint = "Worker 0 is a valid peer, but `if peer:` treats 0 as false. Compare with None."
+        skipped_hint = "Worker 0 is a valid peer, but `if peer:` treats 0 as false. Compare with None."
     else:
-        hint = "Print the peer that the hook sees (compare nonlocal), and both parameters after the exchange."
-    yield updated, theirs, "is updated but not averaged", hint
-
-    hint = "A one-sided exchange does not conserve the sum of the replicas. Move both tensors."
-    yield updated, midpoint, "moves to the midpoint only in the peer's replica", hint
-    yield midpoint, theirs, "moves to the midpoint only in the worker's own replica", hint
-
-    description = "changes the sum of the two replicas"
-    hint = "The second tensor is averaged with the first one's new value. Compute the difference once, before both."
-    yield midpoint, (midpoint + theirs) / 2, description, hint
-    yield (updated + midpoint) / 2, midpoint, description, hint
-
-    hint = "The peer should receive this batch's update. Take the SGD step first."
-    yield early - update, early, "is averaged before it is updated", hint
-    yield early, early, "loses its update in the exchange", hint
+        skipped_hint = "Print the peer that the hook sees (compare nonlocal), and both parameters after the exchange."
+    one_sided_hint = "A one-sided exchange does not conserve the sum of the replicas. Move both tensors."
+    in_turn_hint = (
+        "The second tensor is averaged with the first one's new value. Compute the difference once, before both."
+    )
+    order_hint = "The peer should receive this batch's update. Take the SGD step first."
+    changes_sum = "changes the sum of the two replicas"
+    mistakes = [  # (worker's value, peer's value, description, hint)
+        (updated, theirs, "is updated but not averaged", skipped_hint),
+        (updated, midpoint, "moves to the midpoint only in the peer's replica", one_sided_hint),
+        (midpoint, theirs, "moves to the midpoint only in the worker's own replica", one_sided_hint),
+        (midpoint, (midpoint + theirs) / 2, changes_sum, in_turn_hint),
+        ((updated + midpoint) / 2, midpoint, changes_sum, in_turn_hint),
+        (early - LR * gradient, early, "is averaged before it is updated", order_hint),
+        (early, early, "loses its update in the exchange", order_hint),
+    ]
+    for worker_value, peer_value, description, hint in mistakes:
+        if is_close(new[worker], worker_value) and is_close(new[peer], peer_value):
+            return description, hint
+    if is_close(new[worker] + new[peer], updated + theirs):
+        return "differs between the two replicas afterward", "The sum is conserved, but each must move exactly halfway."
+    return changes_sum, "One replica must gain exactly what the other one loses."
 
 
 def _diagnose_hook_count(cluster: Cluster, initial_hooks: int) -> str:

@@ -136,7 +136,7 @@ class Trial:
         self.paused_forward = 0  # The forward passes that ran at once.
         self.paused_backward = 0
         self.paused_in_flight = 0  # The batches in flight while all backward passes were paused.
-        self.stuck: list[str] = []  # The lines of the threads that never ended.
+        self.stuck = ""  # The end of a description, with the lines of the threads that never ended.
 
     def run(self, answer: Callable[..., Any]) -> None:
         """Call the student's function, and let the paused passes continue in stages."""
@@ -172,7 +172,8 @@ class Trial:
             for _ in range(MAX_TIMEOUTS):
                 if not monitor.settle():
                     break
-            self.stuck = [locate_line(thread) or "a thread pool" for thread in monitor.running.copy()]
+            if lines := dict.fromkeys(locate_line(thread) or "a thread pool" for thread in monitor.running.copy()):
+                self.stuck = f". Still waiting: {'; '.join(lines)}"
 
     def compute_loss(self, model: Any, batch: tuple[Tensor, Tensor]) -> Tensor:
         """Run a forward pass. The student's function receives this method as ``loss_fn``."""
@@ -289,7 +290,7 @@ def _require_decoupling(trial: Trial) -> None:
     forward, backward, _ = trial.case
     if not trial.started:
         raise Problem(
-            "no forward pass was started" + _describe_stuck(trial),
+            "no forward pass was started" + trial.stuck,
             "No thread got as far as a call of loss_fn(view, batch).",
         )
     if trial.passes["forward"].keys() & trial.passes["backward"].keys():
@@ -307,7 +308,7 @@ def _require_decoupling(trial: Trial) -> None:
             )
         elif trial.has_early_end:
             hint = f"A thread ended too early, before the first loss was ready. {_STOP_HINT}"
-        raise Problem("no backward pass started while losses were waiting" + _describe_stuck(trial), hint)
+        raise Problem("no backward pass started while losses were waiting" + trial.stuck, hint)
     counts = [("forward", trial.paused_forward, forward), ("backward", trial.paused_backward, backward)]
     for kind, count, wanted in counts:
         if count != wanted:
@@ -355,7 +356,7 @@ def _require_shutdown(trial: Trial) -> None:
                 "stops only one thread, and that another thread can take the last item between empty() or qsize() "
                 "and get()."
             )
-        raise Problem(outcome + _describe_stuck(trial), hint)
+        raise Problem(outcome + trial.stuck, hint)
     if len(trial.started) < BATCHES:
         raise Problem(
             f"only {len(trial.started)} of {BATCHES} batches had a forward pass",
@@ -397,10 +398,6 @@ def _require_updates(trial: Trial) -> None:
         )
     if not trial.has_seen_update:
         raise Problem("the forward passes missed updates that had long been applied to the model", _SHARING_HINT)
-
-
-def _describe_stuck(trial: Trial) -> str:
-    return f". Still waiting: {'; '.join(dict.fromkeys(trial.stuck))}" if trial.stuck else ""
 
 
 @expects(EXPECTED, {"modified by an inplace operation": _VERSION_HINT})

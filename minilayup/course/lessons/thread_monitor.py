@@ -133,18 +133,15 @@ class ThreadMonitor:
             is_direct_call = not sys._getframe(1).f_code.co_filename.startswith(LIBRARY_PATHS)
             return _VisibleLock() if is_direct_call and self._is_student_call() else _create_lock()
 
-        replacements = [
-            (threading.Condition, "wait", wait),
-            (threading.Thread, "start", start),
-            (threading.Thread, "join", join),
-            (threading, "Lock", create_lock),
-            (threading, "_time", now),
-            (queue, "time", now),
-            (queue, "SimpleQueue", vars(queue)["_PySimpleQueue"]),  # The C version blocks invisibly.
-            (logging.getLogger("concurrent.futures"), "disabled", True),  # It would log each aborted worker.
+        patches: list[Any] = [
+            patch.multiple(threading, Lock=create_lock, _time=now),
+            patch.multiple(threading.Condition, wait=wait),
+            patch.multiple(threading.Thread, start=start, join=join),
+            patch.multiple(queue, time=now, SimpleQueue=vars(queue)["_PySimpleQueue"]),  # C code blocks invisibly.
+            patch.multiple(logging.getLogger("concurrent.futures"), disabled=True),  # It would log each aborted worker.
         ]
-        for owner, name, replacement in replacements:
-            self._patches.enter_context(patch.object(owner, name, replacement))
+        for replacement in patches:
+            self._patches.enter_context(replacement)
         return self
 
     def __exit__(self, *exception: object) -> None:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from ...display.plotting import COLORS
 from ...errors import number, positive_int
 from ..chart import Chart, open_canvas
@@ -53,33 +55,36 @@ def compute_timeline(offset: float, beta: float, layers: int) -> list[LayerTimes
 
 def plot_timeline(offset: float = 50, beta: float = 2, layers: int = 8) -> Chart:
     """Draw when thread 1 computes each layer, how long its gradient waits, and when thread 2 reads the layer."""
-    timeline = compute_timeline(offset, beta, layers)
-    rows = range(1, layers + 1)
-    reads, ready, _, _ = zip(*timeline)
-    fresher = [row for row, times in zip(rows, timeline) if times.is_fresher]
+    reads, ready, other_reads, is_fresher = map(np.array, zip(*compute_timeline(offset, beta, layers)))
+    rows = np.arange(1, layers + 1)
 
     with open_canvas(3.8) as canvas:
         axes = canvas.subplots()
-        starts = [time - beta / layers for time in ready]
-        waits = [1 + beta - time for time in ready]
+        starts = ready - beta / layers
+        waits = 1 + beta - ready
         handles: list[Any] = [
             axes.barh(rows, 1 / layers, left=reads, fill=False, edgecolor=COLORS[0], label="thread 1: forward"),
             axes.barh(rows, beta / layers, left=starts, color=COLORS[0], alpha=0.6, label="thread 1: backward"),
             axes.barh(rows, waits, 0.3, ready, color=COLORS[1], alpha=0.5, label="gradient waits for the update"),
         ]
         handles.append(axes.axvline(1 + beta, color=COLORS[1], linestyle="--", label="whole-model update"))
-        for is_fresher, fill, label in ((True, "black", "gains"), (False, "white", "no gain")):
-            y = [row for row in rows if (row in fresher) == is_fresher]
-            x = [timeline[row - 1].other_read for row in y]
+        for mask, fill, label in ((is_fresher, "black", "gains"), (~is_fresher, "white", "no gain")):
             handles += axes.plot(
-                x, y, "^", color="black", markerfacecolor=fill, markersize=8, label=f"thread 2 reads: {label}"
+                other_reads[mask],
+                rows[mask],
+                "^",
+                color="black",
+                markerfacecolor=fill,
+                markersize=8,
+                label=f"thread 2 reads: {label}",
             )
         axes.set(xlabel="Time since the start of thread 1's step (s)", ylabel="Layer (1 = input)", yticks=rows)
-        axes.set_xlim(0, 1.03 * max(1 + beta, timeline[-1].other_read))
+        axes.set_xlim(0, 1.03 * max(1 + beta, other_reads[-1]))
         canvas.legend(handles=handles, loc="outside upper center", ncols=3)
 
     description = (
         f"Timeline of one step with {layers} layers. The last layer's gradient is ready first and waits longest for a "
-        f"whole-model update. Layers that thread 2 reads while their gradient waits: {fresher or 'none'}."
+        "whole-model update. Layers that thread 2 reads while their gradient waits: "
+        f"{rows[is_fresher].tolist() or 'none'}."
     )
     return Chart(canvas, description)
