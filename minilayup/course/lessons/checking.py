@@ -30,7 +30,7 @@ from ...runtime.scheduling.threads import Deadlock, Program, ProgramError
 from ...task import Task
 from ...trainer.results.result import Result
 from ...trainer.train import train
-from ..exercise import Verdict, explain_error, is_number
+from ..exercise import Mistake, Verdict, explain_error, is_number
 
 Check = Callable[..., Verdict]
 
@@ -121,6 +121,24 @@ def require_numbers(answer: Any, keys: Collection[str], hint: str) -> None:
     require_form(answer, all(map(is_number, answer.values())), hint)
 
 
+def reject_mistakes(mistakes: Iterable[Mistake], matches: Callable[[Any], bool], prefix: str = "") -> None:
+    """Raise `Problem` for the first known mistake that explains a wrong answer.
+
+    Args:
+        mistakes: The known mistakes.
+        matches: A function that returns whether the student's answer agrees with that of a mistake.
+        prefix: The text to put before the mistake's description.
+    """
+    for answer, description, hint in mistakes:
+        if matches(answer):
+            raise Problem(prefix + description, hint)
+
+
+def find_hint(mistakes: Iterable[tuple[float, str]], matches: Callable[[float], bool], default: str) -> str:
+    """Return the hint of the first (wrong number, hint) whose number ``matches`` the student's, or the default."""
+    return next((hint for number, hint in mistakes if matches(number)), default)
+
+
 def accepts_arguments(answer: Any, count: int) -> bool:
     """Return whether an answer can be called with ``count`` arguments."""
     try:
@@ -157,6 +175,14 @@ def is_close(first: Tensor, second: Tensor) -> bool:
 def flatten(tensors: Iterable[Tensor]) -> Tensor:
     """Concatenate tensors of any shapes into a new vector."""
     return torch.cat([tensor.flatten() for tensor in tensors])
+
+
+def apply_gradients(parameters: Iterable[Tensor], lr: float) -> None:
+    """Take an SGD step and free the gradients. The first `torch.optim.SGD` of a process would take seconds."""
+    for parameter in parameters:
+        if parameter.grad is not None:
+            parameter.data.sub_(parameter.grad, alpha=lr)
+            parameter.grad = None
 
 
 def project(vector: Tensor, reference: Tensor) -> float:

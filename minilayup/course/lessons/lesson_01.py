@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -19,6 +20,7 @@ from .checking import (
     is_close,
     is_within,
     project,
+    reject_mistakes,
     require_form,
     require_function,
 )
@@ -269,17 +271,15 @@ def _check_sgd(answer: Any) -> str:
 
 def _diagnose_trajectory(actual: list[Tensor], case: _Case) -> None:
     """Raise `Problem` for the first step at which a trajectory differs from that of SGD."""
-    settings: dict[str, Any] = {"momentum": case.momentum, "weight_decay": case.weight_decay}
-    reference = _simulate(case.steps, **settings)
+    simulate = partial(_simulate, case.steps, momentum=case.momentum, weight_decay=case.weight_decay)
+    reference = simulate()
     matches = list(map(is_close, actual, reference))
     if all(matches):
         return
 
     step = matches.index(False)
     with in_case(f"{case.name}, the first error is in step {step}"):
-        for mistake in case.mistakes:
-            if all(map(is_close, actual, _simulate(case.steps, **settings | mistake.answer))):
-                raise Problem(mistake.description, mistake.hint)
+        reject_mistakes(case.mistakes, lambda changes: all(map(is_close, actual, simulate(**changes))))
 
         update = actual[step] - actual[step - 1]
         if not update.any():

@@ -18,21 +18,22 @@ from ...runtime.scheduling.clocks import VirtualClock
 from ...runtime.scheduling.threads import ProgramError
 from ...trainer.engines.in_process import Virtual
 from ...trainer.results.result import Result
-from ..exercise import Asked, Exercise, Mistake, are_counts, explain_error, has_length, has_same_weights, is_number
+from ..exercise import Asked, Exercise, Mistake, are_counts, explain_error, has_length, has_same_weights
 from .checking import (
     Problem,
+    apply_gradients,
     expects,
     in_case,
     is_within,
+    reject_mistakes,
     require_form,
     require_function,
     require_keys,
+    require_number,
     run_threads,
     simulate,
 )
-from .student_all_reduce import check_training_loop, create_model
-
-Batch = tuple[Tensor, Tensor]
+from .student_all_reduce import Batch, check_training_loop, create_model
 
 # -- 02.1 --------------------------------------------------------------------------------------------------------------
 WORKERS = 6
@@ -78,7 +79,7 @@ def _mistakes(batch_size: int, seconds: float, slow: Sequence[float]) -> dict[st
     worst = max(factors)
     product = math.prod(factors)
     worker_rate = batch_size / BATCH_SECONDS  # Samples per second of one worker.
-    full_rate = WORKERS * batch_size / BATCH_SECONDS
+    full_rate = WORKERS * worker_rate
     total_speed = sum(1 / factor for factor in factors)  # In units of full-speed workers.
 
     mean_description = "based on the mean batch time"
@@ -142,20 +143,21 @@ def _check_throughput(answer: Any, rows: float, seconds: float, slow_2: float, s
     require_keys(answer, QUANTITIES, f"Enter a dict with the keys {', '.join(map(repr, QUANTITIES))}.")
 
     for key, value in answer.items():
-        if not is_number(value):
-            raise Problem(f"{key}: {value!r}, which is not a number", "Enter three numbers.")
+        with in_case(key):
+            require_number(value, "Enter three numbers.")
 
     correct = _simulate(int(rows), seconds, slow_2, slow_5)
-    for key, quantity in QUANTITIES.items():
+    for key, mistakes in _mistakes(int(rows), seconds, (slow_2, slow_5)).items():
         value = answer[key]
         if is_within(value, correct[key], 0.01):
             continue
-        for wrong, description, hint in _mistakes(int(rows), seconds, (slow_2, slow_5))[key]:
+        yours = f"{QUANTITIES[key]}: {value:g}"
+        for wrong, description, hint in mistakes:
             if is_within(value, wrong, 0.01) or (key == "updates" and value == int(wrong)):
-                raise Problem(f"{quantity}: {value:g}, which is {description}", hint)
+                raise Problem(f"{yours}, which is {description}", hint)
         direction = "too high" if value > correct[key] else "too low"
         hint = "Draw a timeline: when does each worker finish its first batch, and when does it start its second?"
-        raise Problem(f"{quantity}: {value:g}, {direction}", hint)
+        raise Problem(f"{yours}, {direction}", hint)
     return ", ".join(f"{quantity}: {answer[key]:g}" for key, quantity in QUANTITIES.items())
 
 
@@ -233,10 +235,8 @@ def _train_reference(weigh: Callable[[Tensor], Tensor], sizes: Sizes) -> nn.Modu
     for step, batches in zip(sizes, _make_batches(sizes)):
         losses = torch.stack([F.cross_entropy(model(x), y) for x, y in batches])
         loss = weigh(losses.new_tensor(step)) @ losses
-        gradients = torch.autograd.grad(loss, list(model.parameters()))
-        with torch.no_grad():
-            for parameter, gradient in zip(model.parameters(), gradients):
-                parameter.sub_(gradient, alpha=LR)
+        loss.backward()
+        apply_gradients(model.parameters(), LR)
     return model
 
 
@@ -353,9 +353,7 @@ def _diagnose_worker(worker: Worker, case: _Case, dtype: torch.dtype) -> None:
     if all(_is_close(replica, reference) for replica in replicas):
         return
 
-    for mistake in WRONG_REDUCTIONS:
-        if _is_close(replicas[0], _train_reference(mistake.answer, case.sizes)):
-            raise Problem(mistake.description, mistake.hint)
+    reject_mistakes(WRONG_REDUCTIONS, lambda weigh: _is_close(replicas[0], _train_reference(weigh, case.sizes)))
 
     is_equal = all(_is_close(replica, replicas[0]) for replica in replicas)
     state = "are equal, but differ from the single model" if is_equal else "differ from each other"

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
-import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ...experiments.footprint import gradient_memory
-from ...host.process_state import seeded
 from ...weights.memory import count_bytes
-from ...weights.replica import trainable
 from ..exercise import Asked, Exercise, Mistake
-from .checking import Problem, expects, require_form, require_numbers
+from .checking import Problem, expects, reject_mistakes, require_form, require_numbers
 from .student_hook import check_momentum_hook, check_repaired_hook
 from .update_timeline import compute_timeline
 
@@ -41,12 +38,8 @@ class Stack(nn.Module):
 MEMORY_PARAMETERS = {"width": Asked("`Stack(width={:g})`", 100, (50, 80, 150, 200, 250), is_integer=True)}
 
 
-def _stack_peak(update: str, width: int) -> int:
-    """Measure the peak gradient bytes of a `Stack` with "block" (whole-model) or "layer" (layer-wise) updates."""
-    with seeded(0):
-        model = Stack(width)
-        loss = F.cross_entropy(model(torch.randn(8, 784)), torch.randint(10, (8,)))
-    return gradient_memory(model, loss, update)
+def _is_exact(value: float, size: float) -> bool:
+    return abs(value - size) < 0.5
 
 
 @expects("the exact peak gradient memory in bytes, as {'block': …, 'layer': …}")
@@ -54,26 +47,27 @@ def _check_peak_memory(answer: Any, width: float) -> str:
     """Check exercise 05.1, in which the student predicts a model's peak gradient memory.
 
     The answer is a dict of byte counts: "block" for whole-model updates and "layer" for layer-wise updates. It passes
-    if both equal the measured peaks.
+    if they equal the size of all gradients and that of the largest layer's gradients.
     """
     require_numbers(answer, ("block", "layer"), "Give a dict with two byte counts, as in the stub.")
 
-    correct = {update: _stack_peak(update, int(width)) for update in ("block", "layer")}
-    layers = list(trainable(Stack(int(width))))
-    sizes = {name: count_bytes(parameters) for name, _, parameters in layers}
-    weights = {name: parameters[0].nbytes for name, _, parameters in layers}
+    layers: dict[str, Any] = dict(Stack(int(width)).named_children())
+    sizes = {name: count_bytes(layer.parameters()) for name, layer in layers.items()}
+    weights = {name: layer.weight.nbytes for name, layer in layers.items()}
+    total = sum(sizes.values())
+    largest = max(sizes.values())
     mistakes = {
         "block": [
             Mistake(
-                sum(sizes.values()) + sizes["middle"],
+                total + sizes["middle"],
                 "the middle layer's gradient counted twice",
                 "Both uses accumulate into the same .grad.",
             ),
             Mistake(sum(weights.values()), "the total without the biases", "A bias has a gradient too."),
-            Mistake(correct["block"] / 4, "the number of elements, not bytes", "A float32 takes 4 bytes."),
-            Mistake(2 * correct["block"], "twice the size of the gradients", "Count only gradients, not the weights."),
+            Mistake(total / 4, "the number of elements, not bytes", "A float32 takes 4 bytes."),
+            Mistake(2 * total, "twice the size of the gradients", "Count only gradients, not the weights."),
             Mistake(
-                correct["layer"],
+                largest,
                 "one layer's gradient",
                 "A whole-model update keeps every gradient until the backward pass ends.",
             ),
@@ -82,25 +76,23 @@ def _check_peak_memory(answer: Any, width: float) -> str:
             Mistake(0, "no gradient at all", "A gradient must exist before it can be applied. Which is the largest?"),
             Mistake(sizes["last"], "the last layer's gradient", "It is the first to be applied, but not the largest."),
             Mistake(
-                correct["block"],
+                total,
                 "all gradients at once",
                 "A layer's gradient is freed before the next one is complete.",
             ),
-            Mistake(correct["block"] / 3, "the mean of the three layers", "The peak is the maximum over time."),
+            Mistake(total / 3, "the mean of the three layers", "The peak is the maximum over time."),
             Mistake(weights["first"], "the weight without its bias", "A layer is updated once both gradients exist."),
-            Mistake(correct["layer"] / 4, "the number of elements, not bytes", "A float32 takes 4 bytes."),
+            Mistake(largest / 4, "the number of elements, not bytes", "A float32 takes 4 bytes."),
         ],
     }
-    for update in correct:
+    for update, correct in (("block", total), ("layer", largest)):
         value = answer[update]
-        if abs(value - correct[update]) < 0.5:
+        if _is_exact(value, correct):
             continue
-        for wrong, description, hint in mistakes[update]:
-            if abs(value - wrong) < 0.5:
-                raise Problem(f"{update}: {value:,.0f} bytes, which is {description}", hint)
-        direction = "too high" if value > correct[update] else "too low"
+        yours = f"{update}: {value:,.0f} bytes, which is "
+        reject_mistakes(mistakes[update], partial(_is_exact, value), yours)
         hint = "List the gradients that exist at each point of the backward pass, and take the largest total."
-        raise Problem(f"{update}: {value:,.0f} bytes, which is {direction}", hint)
+        raise Problem(yours + ("too high" if value > correct else "too low"), hint)
     return f"{answer['block']:,.0f} and {answer['layer']:,.0f} bytes"
 
 

@@ -14,7 +14,17 @@ from torch import Tensor
 from ...runtime.scheduling.clocks import VirtualClock
 from ..exercise import Asked, Exercise, has_length
 from ..figures.forward_backward import VirtualRun, limits, virtual_run
-from .checking import Problem, expects, in_case, is_within, require_function, require_keys, require_numbers, run_threads
+from .checking import (
+    Problem,
+    expects,
+    find_hint,
+    in_case,
+    is_within,
+    require_function,
+    require_keys,
+    require_numbers,
+    run_threads,
+)
 
 SEEDS = range(3)
 
@@ -77,10 +87,8 @@ def _throughput_hint(predicted: float, t_f: float, t_b: float) -> str:
         ),
         (1 / (t_f + t_b), "That is the throughput of a single thread that runs both passes."),
     ]
-    for value, hint in mistakes:
-        if is_within(predicted, value, 0.02):
-            return hint
-    return "How many batches can each thread group finish in 1,000 ms, and which group is the bottleneck?"
+    hint = "How many batches can each thread group finish in 1,000 ms, and which group is the bottleneck?"
+    return find_hint(mistakes, lambda wrong: is_within(predicted, wrong, 0.02), hint)
 
 
 def _in_flight_hint(predicted: float, slack: float) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 from ...topology import peers_of
 from ..exercise import Asked, Exercise, has_length
 from ..figures.gossip_steps import exchanges_to_agree
-from .checking import Problem, expects, format_near, require_form, require_number
+from .checking import Problem, expects, find_hint, format_near, require_form, require_number
 
 
 # -- 08.1 --------------------------------------------------------------------------------------------------------------
@@ -26,25 +26,27 @@ def _check_lost_message(answer: Any, x0: float, x1: float, x2: float) -> str:
     masses = [0.5, 0.75, 1.0]
     values = [x0, (0.5 * x0 + x1) / 1.5, x2]
     weighted_sum = sum(mass * x for mass, x in zip(masses, values))
-    if _matches(answer, weighted_sum / sum(masses)):
+
+    def matches(value: float) -> bool:
+        """Return whether the answer is within 0.02 of a value, or is that value rounded to one decimal."""
+        return bool(abs(answer - value) <= 0.02 or round(answer, 4) == round(value, 1))
+
+    if matches(weighted_sum / sum(masses)):
         return f"{answer:g}"
 
-    if _matches(answer, (x0 + x1 + x2) / 3):
-        hint = "That is the mean of the initial values. What did the lost message carry besides a number?"
-    elif _matches(answer, weighted_sum / 3):
-        hint = "You divided by 3, the initial total mass. How much mass is left after the loss?"
-    elif _matches(answer, sum(values) / 3):
-        hint = "That is the unweighted mean after the loss. Do all three values count the same in push-sum?"
-    else:
-        hint = (
-            "What are each worker's value and mass after each message, and which two sums are conserved from then on?"
-        )
-    raise Problem(f"{answer:g}", hint)
-
-
-def _matches(answer: float, value: float) -> bool:
-    """Return whether an answer is within 0.02 of a value, or is that value rounded to one decimal."""
-    return abs(answer - value) <= 0.02 or round(answer, 4) == round(value, 1)
+    mistakes = [
+        (
+            (x0 + x1 + x2) / 3,
+            "That is the mean of the initial values. What did the lost message carry besides a number?",
+        ),
+        (weighted_sum / 3, "You divided by 3, the initial total mass. How much mass is left after the loss?"),
+        (
+            sum(values) / 3,
+            "That is the unweighted mean after the loss. Do all three values count the same in push-sum?",
+        ),
+    ]
+    hint = "What are each worker's value and mass after each message, and which two sums are conserved from then on?"
+    raise Problem(f"{answer:g}", find_hint(mistakes, matches, hint))
 
 
 # -- 08.2 --------------------------------------------------------------------------------------------------------------

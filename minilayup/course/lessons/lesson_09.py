@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import random
+from functools import partial
 from statistics import fmean
 from typing import Any
 
@@ -12,7 +14,7 @@ from ...methods import Method
 from ...runtime.run import Diverged
 from ..exercise import Asked, Exercise, is_method_with_rate
 from ..resources import small_task
-from .checking import Problem, expects, format_near, require_form, require_numbers, simulate
+from .checking import Problem, expects, find_hint, format_near, require_form, require_numbers, simulate
 from .student_layup import check_layup
 from .student_layup_step import check_layup_step
 
@@ -38,14 +40,15 @@ def _check_shares(answer: Any, slow_2: float, slow_3: float) -> str:
     speeds = [1.0, 1.0, 1 / slow_2, 1 / slow_3]
     correct = {rule: _last_percent(theory.progress_shares(speeds, rule)) for rule in ("average", "push-sum")}
     correct["mass"] = _last_percent([1 / speed for speed in speeds])
-    for key, quantity in QUANTITIES.items():
-        if abs(answer[key] - correct[key]) < 1:  # The answers of two variants are at least 1.29 points apart.
+    for key, mistakes in _mistakes(speeds, correct["mass"]).items():
+        value = answer[key]
+        if abs(value - correct[key]) < 1:  # The answers of two variants are at least 1.29 points apart.
             continue
-        hints = [hint for wrong, hint in _mistakes(speeds, correct["mass"])[key] if abs(answer[key] - wrong) <= 1]
-        hint = hints[0] if hints else "What are each worker's speed and its coefficient under this rule?"
-        if 0 < answer[key] < 1:
+        default = "What are each worker's speed and its coefficient under this rule?"
+        hint = find_hint(mistakes, partial(math.isclose, value, abs_tol=1), default)
+        if 0 < value < 1:
             hint = "Give the answer in percent: 50, not 0.5."
-        raise Problem(f"{quantity}: {answer[key]:g}%", hint)
+        raise Problem(f"{QUANTITIES[key]}: {value:g}%", hint)
     return ", ".join(f"{key} {answer[key]:.3g}%" for key in QUANTITIES)
 
 

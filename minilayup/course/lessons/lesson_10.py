@@ -9,6 +9,7 @@ from ..exercise import Asked, Exercise, has_length, is_number, to_builtin
 from .checking import (
     Problem,
     expects,
+    find_hint,
     format_near,
     is_count,
     is_within,
@@ -42,27 +43,22 @@ def _check_mfu(answer: Any, forward: float, backward: float, rows: float, speed:
 
     mfu = answer["mfu"]
     speedup = answer["most"]
-    correct = (forward + backward) * speed / rows / BF16_PEAK
+    mfu_per_tflop = speed / rows / BF16_PEAK
+    correct = (forward + backward) * mfu_per_tflop
     yours = f"an MFU of {mfu:g} and a speedup of at most {speedup:g}"
     if not _is_close(mfu, correct):
-        hint = "Divide the model's FLOPs per second by the GPU's peak. Write down the units to check your formula."
         mistakes = [
-            (correct * BF16_PEAK / FP32_PEAK, "You divided by the float32 peak. Which number format does the run use?"),
-            (
-                correct * forward / (forward + backward),
-                "You counted the forward pass alone. Add the FLOPs of the backward pass.",
-            ),
-            (correct * backward / (forward + backward), "You counted the backward pass alone. Add the forward pass."),
+            (correct * 100, "That is a percentage. Give the MFU as a fraction between 0 and 1."),
             (
                 correct * rows,
                 "The FLOPs are per batch, but the throughput is in samples. How many batches run per second?",
             ),
-            (correct * 100, "That is a percentage. Give the MFU as a fraction between 0 and 1."),
+            (backward * mfu_per_tflop, "You counted the backward pass alone. Add the forward pass."),
+            (forward * mfu_per_tflop, "You counted the forward pass alone. Add the FLOPs of the backward pass."),
+            (correct * BF16_PEAK / FP32_PEAK, "You divided by the float32 peak. Which number format does the run use?"),
         ]
-        for wrong, mistake_hint in mistakes:
-            if _is_close(mfu, wrong):
-                hint = mistake_hint
-        raise Problem(yours, hint)
+        hint = "Divide the model's FLOPs per second by the GPU's peak. Write down the units to check your formula."
+        raise Problem(yours, find_hint(mistakes, partial(_is_close, mfu), hint))
     if not _is_close(speedup, 1 / correct):
         hint = "No number of workers can exceed the GPU's peak. By what factor is the run below it?"
         if speedup == 2:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from ...runtime.comm.transport import Link
 from ...tasks import language_model_loss
 from ..exercise import Asked, Exercise
-from .checking import Problem, expects, is_count, is_within, require_form, require_function, require_numbers
+from .checking import Problem, expects, find_hint, is_count, is_within, require_form, require_function, require_numbers
 
 
 # -- 11.1 --------------------------------------------------------------------------------------------------------------
@@ -57,7 +57,7 @@ def _traffic_hint(name: str, ratios: dict[str, float], workers: float, steps: fl
             (workers / (workers - 1), "Almost: each phase of a ring all-reduce has n − 1 steps, not n."),
             (steps, f"That is {steps:g} times the volume. A round of local steps has only one all-reduce."),
         ]
-    return next((text for wrong, text in mistakes if is_within(ratio, wrong, 0.02)), hint)
+    return find_hint(mistakes, lambda wrong: is_within(ratio, wrong, 0.02), hint)
 
 
 @expects(

@@ -12,7 +12,7 @@ from ...tasks import fashion_mnist
 from ...trainer.engines.in_process import Virtual
 from ...trainer.train import train
 from ..exercise import Asked, Exercise, is_method_with_rate
-from .checking import Problem, expects, format_near, require_form, require_number
+from .checking import Problem, expects, find_hint, format_near, require_form, require_number
 from .student_blocks import check_block_learning
 
 
@@ -38,21 +38,19 @@ def _check_bubble(answer: Any, blocks: float, parts: float) -> str:
     if is_close(idle / steps):
         return f"{answer:.3g}"
 
-    if is_close(0):
-        hint = "All stages are busy only while the pipeline is full. What does the last stage do while it fills?"
-    elif is_close(idle / parts):
-        hint = "That is idle time divided by busy time. Divide by the total time, which includes both."
-    elif is_close(idle / blocks):
-        hint = f"That is the bubble without micro-batches. Here, each batch is split into {parts:g}."
-    elif is_close(parts / steps):
-        hint = "That is the utilization, the fraction of the time that a stage is busy. How much is left?"
-    elif abs(answer - 100 * idle / steps) <= 0.5:
+    if abs(answer - 100 * idle / steps) <= 0.5:
         hint = "That is a percentage. Give a fraction from 0 to 1."
     elif not 0 <= answer <= 1:
         hint = "A fraction of the time lies between 0 (never idle) and 1 (always idle)."
     else:
         hint = "Draw a row per stage and a column per time slot. When does the last micro-batch leave the pipeline?"
-    raise Problem(f"{answer:g}", hint)
+    mistakes = [
+        (0, "All stages are busy only while the pipeline is full. What does the last stage do while it fills?"),
+        (idle / parts, "That is idle time divided by busy time. Divide by the total time, which includes both."),
+        (idle / blocks, f"That is the bubble without micro-batches. Here, each batch is split into {parts:g}."),
+        (parts / steps, "That is the utilization, the fraction of the time that a stage is busy. How much is left?"),
+    ]
+    raise Problem(f"{answer:g}", find_hint(mistakes, is_close, hint))
 
 
 PIPELINE_PARAMETERS = {

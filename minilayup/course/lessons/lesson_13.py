@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from ... import theory
 from ..exercise import Asked, Exercise, Mistake, is_number, to_builtin
-from .checking import Problem, expects, flatten, in_case, is_within, require_form, require_function
+from .checking import Problem, expects, flatten, in_case, is_within, reject_mistakes, require_form, require_function
 
 TOLERANCE = 0.02  # Relative, for every numeric answer.
 _is_close = partial(is_within, fraction=TOLERANCE)
@@ -163,13 +163,9 @@ def _create_problems() -> list[_Problem]:
 
 def _compute_hessian(problem: _Problem) -> tuple[Tensor, list[Tensor]]:
     """Return the full Hessian, and its diagonal block for each weight tensor."""
-    sizes = [weight.numel() for weight in problem.weights]
-
-    def flat_loss(theta: Tensor) -> Tensor:
-        return problem.loss(*(part.view_as(weight) for part, weight in zip(theta.split(sizes), problem.weights)))
-
-    hessian = torch.autograd.functional.hessian(flat_loss, flatten(problem.weights))
-    return hessian, [rows.split(sizes, dim=1)[k] for k, rows in enumerate(hessian.split(sizes))]
+    parts = torch.autograd.functional.hessian(problem.loss, problem.weights)  # One for each pair of weight tensors.
+    rows = [[part.reshape(weight.numel(), -1) for part in row] for weight, row in zip(problem.weights, parts)]
+    return torch.cat([torch.hstack(row) for row in rows]), [row[k] for k, row in enumerate(rows)]
 
 
 def _spectral_norm(matrix: Tensor) -> float:
@@ -208,13 +204,12 @@ def _diagnose_kappa(kappa: Any, problem: _Problem) -> None:
 
     hessian, blocks = _compute_hessian(problem)
     alpha = _spectral_norm(hessian)
-    correct = alpha * problem.lr * problem.tau
+    scale = problem.lr * problem.tau
+    correct = alpha * scale
     if _is_close(kappa, correct):
         return
 
-    weights = [weight.clone().requires_grad_() for weight in problem.weights]
-    gradient = flatten(torch.autograd.grad(problem.loss(*weights), weights))
-    scale = problem.lr * problem.tau
+    gradient = flatten(torch.autograd.functional.jacobian(problem.loss, problem.weights))
     uses_magnitude = "Negative curvature changes the gradient too. α is the largest absolute eigenvalue."
     mistakes = [
         Mistake(alpha, "α itself", "Multiply α by the learning rate and the staleness."),
@@ -235,9 +230,8 @@ def _diagnose_kappa(kappa: Any, problem: _Problem) -> None:
             "The Hessian couples the layers. Iterate on one vector that covers all parameters.",
         ),
     ]
-    for value, description, hint in mistakes:
-        if is_within(kappa, value, 0.001):  # An iteration that stops too early can come within 2% by chance.
-            raise Problem(f"it returns {kappa:.4g}, which is {description}", hint)
+    # An iteration that stops too early can come within 2% by chance.
+    reject_mistakes(mistakes, lambda wrong: is_within(kappa, wrong, 0.001), f"it returns {kappa:.4g}, which is ")
     raise Problem(
         f"it returns {kappa:g} instead of {correct:g}",
         f"Print your estimate of α in every iteration, and compare it with the true {alpha:.4g}. The estimate is the "

@@ -22,7 +22,7 @@ from torch.nn.utils import parameters_to_vector
 from ...errors import ArgumentError, WorkerLost
 from ...host.process_state import seeded
 from ..exercise import TIMEOUT_HINT, Mistake, explain_error
-from .checking import Problem, accepts_arguments, expects, in_case, is_close, require_function
+from .checking import Problem, accepts_arguments, expects, in_case, is_close, reject_mistakes, require_function
 from .lockstep import Lockstep, PeerFailed, Violation, locate_caller
 from .ranks import call_in_ranks, serialize
 
@@ -182,9 +182,7 @@ def _diagnose(case: _Case, replicas: Sequence[Tensor]) -> None:
     if all(is_close(weights, reference) for weights in replicas):
         return
 
-    for mistake in case.mistakes:
-        if all(map(is_close, replicas, _simulate(case, **mistake.answer))):
-            raise Problem(mistake.description, mistake.hint)
+    reject_mistakes(case.mistakes, lambda changes: all(map(is_close, replicas, _simulate(case, **changes))))
 
     if is_close(replicas[0], reference):
         hint = "Follow rank 1 through the function. Does it receive the same values as rank 0, and use them alike?"

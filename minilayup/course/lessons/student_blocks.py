@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from ...host.process_state import preserve_torch_state, seeded
 from ..resources import small_task
-from .checking import Problem, expects, flatten, in_case, project, require_function
+from .checking import Problem, apply_gradients, expects, flatten, in_case, project, require_function
 
 Learn = Callable[[Sequence[nn.Module], Sequence[nn.Linear], Tensor, Tensor], Any]
 
@@ -176,10 +176,7 @@ def _compare_with_backprop(learn: Learn) -> str:
         for indices in order:
             x, y = task.train.batch(indices)
             compute_gradients(net.blocks, net.feedback, x.flatten(1), y)
-            for weight in net.weights():
-                if weight.grad is not None:
-                    weight.data.sub_(weight.grad, alpha=LR)
-                    weight.grad = None
+            apply_gradients(net.weights(), LR)
         with torch.no_grad():
             logits = nn.Sequential(*net.blocks)(test_x.flatten(1))
         scores.append(float((logits.argmax(dim=1) == test_y).float().mean()))

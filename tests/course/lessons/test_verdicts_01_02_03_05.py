@@ -10,9 +10,10 @@ import torch
 import torch.nn.functional as F
 
 from minilayup import course, models, tasks
+from minilayup.course.lessons.lesson_05 import Stack
 from minilayup.course.lessons.ranks import run_ranks
 from minilayup.experiments.flops import count_flops
-from minilayup.experiments.footprint import live_activations
+from minilayup.experiments.footprint import gradient_memory, live_activations
 from tests.course.lessons import lesson_01, lesson_02, lesson_05
 from tests.course.lessons.lessons import read_cells
 
@@ -106,6 +107,15 @@ def test_memory_check_agrees_with_measurements(width, size):
     exercise = course.open("01").exercises["01.1"].with_numbers({"width": width, "batch": size})
     assert [exercise.grade(factor * peak).passed for factor in (0.9899, 0.9901, 1.0099, 1.0101)] == [0, 1, 1, 0]
     assert "only the weights" in exercise.grade(weights).yours
+
+
+@pytest.mark.parametrize("width", [1, 100, 250, 900])
+def test_gradient_memory_check_agrees_with_measurements(width):
+    peaks = {}
+    for update in ("block", "layer"):
+        model = Stack(width)
+        peaks[update] = gradient_memory(model, model(torch.ones(8, 784)).sum(), update)
+    assert course.open("05").exercises["05.1"].with_numbers({"width": width}).grade(peaks).passed
 
 
 @pytest.mark.parametrize("width, hidden", [(256, 19), (7, 1), (33, 4)])
