@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 import torch
+from gradient_peak import gradient_memory
 from store import round_floats, write
 from torch import Tensor, nn
 
@@ -25,7 +26,6 @@ import minilayup as lu
 from minilayup import models, tasks, theory
 from minilayup.display.json_output import machine_info
 from minilayup.experiments.benchmarks import suite, timing
-from minilayup.experiments.footprint import gradient_memory
 from minilayup.experiments.measure import ages
 from minilayup.host.process_state import seeded
 from minilayup.methods import SGD, Hogwild, Method

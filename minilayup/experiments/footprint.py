@@ -9,7 +9,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import Any
 from weakref import finalize, ref
 
@@ -26,8 +25,8 @@ from ..task import Task
 from ..trainer.engines.in_process import Virtual
 from ..trainer.train import train
 from ..weights.copying import address, copy_model
-from ..weights.hooks import Gradients, Grads
-from ..weights.replica import Layer, trainable
+from ..weights.hooks import Grads
+from ..weights.replica import Layer
 from .measure import instrument
 
 
@@ -122,39 +121,6 @@ def live_activations(task: Task, model: nn.Module, data: Any) -> Live:
     return Live(changes)
 
 
-def gradient_memory(model: nn.Module, loss: Tensor, update: str) -> int:
-    """Run a backward pass with minilayup's gradient hooks, and return the peak bytes of gradients.
-
-    Only finished parameter gradients count, not autograd's intermediate results. The weights do not change.
-
-    Args:
-        model: The model that computed ``loss``.
-        loss: The scalar to differentiate.
-        update: "layer" releases each layer's gradients once they are ready. "block" holds them until the pass ends.
-    """
-    names, _, leaves = map(list, zip(*trainable(model)))
-    changes = []
-
-    def on_accumulate(leaf: Tensor) -> None:
-        assert leaf.grad is not None
-        changes.append(get_nbytes(leaf.grad))
-
-    def on_update(index: int, grads: Grads) -> None:
-        changes.append(-_count_gradient_bytes(grads))
-
-    handles = [leaf.register_post_accumulate_grad_hook(on_accumulate) for layer in leaves for leaf in layer]
-    gradients = Gradients(leaves, names, None, on_update, update)  # Its hooks run after `on_accumulate`.
-    loss.backward()
-    gradients.finish()
-    for handle in handles:
-        handle.remove()
-    return max(accumulate(changes, initial=0))
-
-
-def _count_gradient_bytes(grads: Iterable[Tensor | None]) -> int:
-    return sum(get_nbytes(grad) for grad in grads if grad is not None)
-
-
 @dataclass(frozen=True)
 class Footprint:
     """The peak memory of a training run in bytes, summed over all workers.
@@ -207,7 +173,7 @@ def footprint(task: Task, method: Method, *, engine: Virtual | None = None, **op
         held = [reference() for reference in delivered]
         for other in views:
             held += [leaf.grad for leaves in other.leaves for leaf in leaves]
-        gradient_bytes = _count_gradient_bytes(held)
+        gradient_bytes = sum(get_nbytes(grad) for grad in held if grad is not None)
         gradient_peak = max(gradient_peak, gradient_bytes)
         combined_peak = max(combined_peak, gradient_bytes + saved.live)
 

@@ -2,9 +2,10 @@
 
 import pytest
 import torch
+from gradient_peak import gradient_memory
 
 import minilayup as lu
-from minilayup.experiments.footprint import footprint, gradient_memory
+from minilayup.experiments.footprint import footprint
 from tests.experiments.small_mlp import BATCH, CLASSES, INPUTS, LAYER_SIZES, NO_JITTER, WIDTH, make_task
 
 # The batch, two ReLU outputs, the log-probabilities and the loss's total weight, in float32.

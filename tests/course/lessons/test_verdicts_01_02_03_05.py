@@ -8,12 +8,13 @@ from itertools import combinations, permutations
 import pytest
 import torch
 import torch.nn.functional as F
+from gradient_peak import gradient_memory
 
 from minilayup import course, models, tasks
 from minilayup.course.lessons.lesson_05 import Stack
 from minilayup.course.lessons.ranks import run_ranks
 from minilayup.experiments.flops import count_flops
-from minilayup.experiments.footprint import gradient_memory, live_activations
+from minilayup.experiments.footprint import live_activations
 from tests.course.lessons import lesson_01, lesson_02, lesson_05
 from tests.course.lessons.lessons import read_cells
 
