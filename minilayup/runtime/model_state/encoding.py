@@ -186,9 +186,11 @@ class _Decoder:
                 items = [self._decode_item(item, (*path, index)) for index, item in enumerate(nodes)]
                 return self._build_sequence(name, items, maxlen, path)
             case ["dict", name, pairs, factory]:
-                keys = [self._decode_item(key, path) for key, _ in pairs]
-                values = [self._decode_item(item, (*path, key)) for key, (_, item) in zip(keys, pairs)]
-                return self._build_dict(name, dict(zip(keys, values)), factory, path)
+                entries = {}
+                for key_node, item in pairs:  # Tensors must be read in the order in which they were written.
+                    key = self._decode_item(key_node, path)
+                    entries[key] = self._decode_item(item, (*path, key))
+                return self._build_dict(name, entries, factory, path)
             case ["object", name, nodes]:
                 return self._build_object(name, {k: self.decode(item, (*path, k)) for k, item in nodes.items()}, path)
             case ["enum", name, value]:

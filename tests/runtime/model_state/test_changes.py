@@ -91,3 +91,10 @@ def test_references_to_parts_of_the_model_follow_the_copy():
     for target in (direct.model, decoded.model):
         assert target.by_module == {target[1]: 1}
         assert list(map(id, target.best)) == [id(target[1]), id(target[1].weight)]
+
+
+def test_dict_with_tensors_as_keys_and_values_keeps_its_pairs():
+    initial, view, decoded = (ModelCopy(nn.Linear(1, 1)) for _ in range(3))
+    view.model.table = {torch.tensor(1.0): torch.tensor(10.0), torch.tensor(2.0): torch.tensor(20.0)}
+    apply_record(encode(find_changes(initial, view), view), decoded, None)
+    assert [(key.item(), value.item()) for key, value in decoded.model.table.items()] == [(1, 10), (2, 20)]
