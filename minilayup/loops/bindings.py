@@ -64,19 +64,18 @@ class ParameterBindings:
 
     Args:
         model: The user's model.
-        leaves: The parameters of each layer of the replica.
         replica: The replica that stores the parameters.
     """
 
-    def __init__(self, model: nn.Module, leaves: list[list[nn.Parameter]], replica: Replica) -> None:
+    def __init__(self, model: nn.Module, replica: Replica) -> None:
         self._model = model
         self._replica = replica
         self._is_flat = not isinstance(replica, InPlaceReplica)
         self._storages: dict[Tensor, weakref.ref[Any]] = {}  # Of each parameter in its slot. An alias keeps it alive.
 
         self._bindings: dict[int, Binding] = {}
-        for parameters, layer in zip(leaves, replica.layers):
-            for name, parameter, slot in zip(layer.names, parameters, layer.tensors):
+        for layer in replica.layers:
+            for name, parameter, slot in zip(layer.names, layer.parameters, layer.tensors):
                 self._bindings[id(parameter)] = Binding(name, parameter, slot)
                 self._bind(parameter, slot)
 

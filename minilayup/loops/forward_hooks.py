@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -45,6 +47,7 @@ class ForwardHooks:
         before: Called before the forward pass.
         after: Called after a successful forward pass with its input tensors and its output tensors.
         on_recompute: Called instead of both when activation checkpointing calls a module during a backward pass.
+        until: The stack whose closing removes the hooks.
 
     Attributes:
         modules: The model and all its submodules.
@@ -54,36 +57,33 @@ class ForwardHooks:
         self,
         model: nn.Module,
         before: Callable[[], None],
-        after: Callable[[list[Tensor], list[Tensor]], None] = lambda inputs, outputs: None,
-        on_recompute: Callable[[], None] = lambda: None,
+        after: Callable[[list[Tensor], list[Tensor]], None],
+        on_recompute: Callable[[], None],
+        until: ExitStack,
     ) -> None:
         self.modules = set(model.modules())
         self._before = before
         self._after = after
         self._on_recompute = on_recompute
         self._outermost: nn.Module | None = None
-        self._key = _register_pre_hook(self._on_call)
+        key = _register_pre_hook(self._on_call)
+        until.callback(_PRE_HOOKS.pop, key, None)
         for table, value in zip(_TABLES, (True, True, self._on_return)):
-            table[self._key] = value
+            table[key] = value
+            until.callback(table.pop, key, None)
         # PyTorch warns that global hooks also fire for the wrapper of a compiled module, which these hooks rely on.
         warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
 
         # `Module.compile` creates no wrapper module. It sets this attribute, which is neither copied nor saved.
-        self._compiled_calls = {module: call for module in self.modules if (call := module._compiled_call_impl)}
-        for module in self._compiled_calls:
-            module._compiled_call_impl = partial(self._call_compiled, module)
+        for module in self.modules:
+            if call := module._compiled_call_impl:
+                observed = partial(self._call_compiled, module, call)
+                until.enter_context(patch.object(module, "_compiled_call_impl", observed))
 
-    def remove(self) -> None:
-        """Unregister the forward hooks."""
-        for table in (*reversed(_TABLES), _PRE_HOOKS):
-            table.pop(self._key, None)
-        for module, call in self._compiled_calls.items():
-            module._compiled_call_impl = call
-
-    def _call_compiled(self, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+    def _call_compiled(self, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._on_call(module, args)
         try:
-            output = self._compiled_calls[module](*args, **kwargs)
+            output = call(*args, **kwargs)
         except BaseException:
             self._on_return(module, args)
             raise

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-from typing import Any
+from contextlib import ExitStack
 
 import torch
-from torch import Tensor
 from torch.amp import GradScaler
 
-from ..data.batches import tensors
 from ..errors import ArgumentError
 from ..weights.gradients import LossScale
-from ..weights.hooks import leaves
 from ..weights.memory import Memory
 
-_ACTIVE: dict[GradScaler, GradScalerAdapter] = {}  # The scalers of all open contexts.
+ADAPTERS: dict[GradScaler, GradScalerAdapter] = {}  # The scalers of all open contexts.
 
 
 class GradScalerAdapter(LossScale):
@@ -31,14 +26,11 @@ class GradScalerAdapter(LossScale):
         self.scaler = scaler
         self.has_scaled = False
 
-    def open(self) -> None:
-        """Start to observe ``scaler.scale``, which requires an installed `GradScalerGuard`."""
-        if _ACTIVE.setdefault(self.scaler, self) is not self:
+    def open(self, until: ExitStack) -> None:
+        """Let `minilayup.loops.guards` report the calls of ``scaler.scale``, until a stack is closed."""
+        if ADAPTERS.setdefault(self.scaler, self) is not self:
             raise ArgumentError("Another open context updates the same scaler=. Create a GradScaler for each context.")
-
-    def close(self) -> None:
-        """Undo `open`."""
-        del _ACTIVE[self.scaler]
+        until.callback(ADAPTERS.pop, self.scaler)
 
     def next(self) -> float:
         """Return the scale of the current step's gradients."""
@@ -60,34 +52,3 @@ class GradScalerAdapter(LossScale):
         self.scaler.unscale_(torch.optim.SGD([flag]))
         self.scaler.update()
         self.has_scaled = False
-
-
-class GradScalerGuard:
-    """A replacement for ``GradScaler.scale`` that rejects losses which a `layerwise` context would not unscale.
-
-    Patching is necessary because a scaled loss looks like any other loss. Losses for other optimizers are scaled as
-    usual, on every thread.
-
-    Args:
-        is_trained: Returns whether an active `layerwise` context without a scaler updates a parameter.
-    """
-
-    def __init__(self, is_trained: Callable[[Tensor], bool]) -> None:
-        self._is_trained = is_trained
-        self._original = GradScaler.__dict__["scale"]
-
-    def __get__(self, scaler: GradScaler | None, owner: type | None = None) -> Any:
-        """Bind the guard to a ``GradScaler`` instance, like an ordinary method."""
-        return self if scaler is None else partial(self._scale, scaler)
-
-    def _scale(self, scaler: GradScaler, outputs: Any) -> Any:
-        parameters = (leaf for loss in tensors(outputs) for leaf in leaves(loss))
-        if scaler.is_enabled() and any(map(self._is_trained, parameters)):
-            raise ArgumentError(
-                f"GradScaler would multiply this loss by {scaler.get_scale():g}, but each layer is updated during the "
-                "backward pass, before the scaler can unscale its gradient. Pass it to the context as scaler=, and "
-                "replace scaler.unscale_(), scaler.step() and scaler.update() by optimizer.step()."
-            )
-        if scaler in _ACTIVE:
-            _ACTIVE[scaler].has_scaled = True
-        return self._original(scaler, outputs)

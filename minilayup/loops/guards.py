@@ -1,13 +1,18 @@
-"""Observation of the PyTorch calls that lose their effect when the backward pass has already applied the gradients."""
+"""Observation of the PyTorch calls that lose their effect when the backward pass has already applied the gradients.
+
+A loop may scale its loss, clip gradients and step optimizers deep inside a framework, so these calls are observed in
+the whole process while any `layerwise` context is open. Calls for other models work as usual.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 from unittest.mock import patch
 
+import torch
 from torch import Tensor
 from torch.amp import GradScaler
 from torch.nn import utils
@@ -15,85 +20,97 @@ from torch.nn.utils import clip_grad_value_
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from ..data.batches import tensors
+from ..errors import ArgumentError
 from ..host.process_state import SharedContext
-from .grad_scaler import GradScalerGuard
+from ..weights.hooks import leaves
+from .grad_scaler import ADAPTERS
 from .loop_checks import LoopChecks, get_parameters
 
+_OPEN: list[LoopChecks] = []  # The checks of each open `layerwise` context.
 
-class Guards(SharedContext):
-    """An observer of loss scaling, clipping and optimizer steps, which all `layerwise` contexts share.
 
-    A loop may make these calls deep inside a framework, so they are observed in the whole process. Calls for other
-    models work as usual.
+def install_guards(checks: LoopChecks, until: ExitStack) -> None:
+    """Report the loop's calls to the checks of a context, until a stack is closed."""
+    until.enter_context(_PATCHES)
+    _OPEN.append(checks)
+    until.callback(_OPEN.remove, checks)
 
-    Args:
-        find_checks: Returns the checks of the `layerwise` context that trains a parameter, or None.
-    """
 
-    def __init__(self, find_checks: Callable[[Tensor], LoopChecks | None]) -> None:
-        super().__init__(self._observe)
-        self._find_checks = find_checks
-        self._contexts: list[LoopChecks] = []
+def find_checks(parameter: Tensor) -> LoopChecks | None:
+    """Return the checks of the `layerwise` context that trains a parameter, or None."""
+    if torch.compiler.is_dynamo_compiling():  # The checks cannot be compiled.
+        return None
+    for checks in _OPEN.copy():  # Another thread may close its context.
+        if parameter in checks.parameters:
+            return checks
+    return None
 
-    @contextmanager
-    def install(self, checks: LoopChecks) -> Iterator[None]:
-        """Observe the calls for as long as a `layerwise` context with these checks is open."""
-        with self:
-            self._contexts.append(checks)
-            yield
-            self._contexts.remove(checks)
 
-    @contextmanager
-    def _observe(self) -> Iterator[None]:
-        # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
-        clip = partial(self._clip, utils.clip_grads_with_norm_)
-        with (
-            patch.object(utils.clip_grad, "_clip_grads_with_norm_", clip),
-            patch.object(utils, "clip_grads_with_norm_", clip),
-            _intercept(clip_grad_value_, self._clip_value),
-            patch.object(GradScaler, "scale", GradScalerGuard(self._lacks_scaler)),
-            register_optimizer_step_pre_hook(self._on_step),
-        ):
-            yield
+@contextmanager
+def _patch_torch() -> Iterator[None]:
+    # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
+    clip_norm = partial(_clip_norm, utils.clip_grads_with_norm_)
+    scale = GradScaler.scale
+    with (
+        patch.object(utils.clip_grad, "_clip_grads_with_norm_", clip_norm),
+        patch.object(utils, "clip_grads_with_norm_", clip_norm),
+        _intercept(clip_grad_value_, _clip_value),
+        patch.object(GradScaler, "scale", lambda scaler, outputs: _scale(scale, scaler, outputs)),
+        register_optimizer_step_pre_hook(_on_step),
+    ):
+        yield
 
-    def _find_any(self, parameters: Iterable[Tensor]) -> LoopChecks | None:
-        return next(filter(None, map(self._find_checks, parameters)), None)
 
-    def _lacks_scaler(self, parameter: Tensor) -> bool:
-        checks = self._find_checks(parameter)
-        return checks is not None and not checks.has_scaler
+_PATCHES = SharedContext(_patch_torch)
 
-    def _group_by_owner(self, parameters: list[Tensor]) -> dict[LoopChecks | None, list[Tensor]]:
-        groups: dict[LoopChecks | None, list[Tensor]] = {}
-        for parameter in parameters:
-            if parameter.requires_grad:
-                groups.setdefault(self._find_checks(parameter), []).append(parameter)
-        return groups
 
-    def _clip(self, original: Callable[..., None], parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> None:
-        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        groups = self._group_by_owner(parameters)
-        for checks in filter(None, groups):
-            if max_norm == checks.max_grad_norm and len(groups) == 1:
-                return checks.on_clipping(parameters)  # Clipping twice would round differently.
-            checks.check_norm_clipping(groups[checks], max_norm)
-        original(parameters, max_norm, *args, **kwargs)
+def _group_by_checks(parameters: list[Tensor]) -> dict[LoopChecks | None, list[Tensor]]:
+    groups: dict[LoopChecks | None, list[Tensor]] = {}
+    for parameter in parameters:
+        if parameter.requires_grad:
+            groups.setdefault(find_checks(parameter), []).append(parameter)
+    return groups
 
-    def _clip_value(
-        self, original: Callable[..., None], parameters: Any, clip_value: float, *args: Any, **kwargs: Any
-    ) -> None:
-        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        groups = self._group_by_owner(parameters)
-        for checks in filter(None, groups):
-            checks.check_value_clipping(groups[checks], clip_value)
-        # PyTorch fails if there is no gradient at all, as after an update that the context has skipped for an overflow.
-        if not any(groups) or any(parameter.grad is not None for parameter in parameters):
-            original(parameters, clip_value, *args, **kwargs)
 
-    def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        owner = self._find_any(get_parameters(optimizer))
-        for checks in filter(None, {owner, *self._contexts}):
-            checks.on_any_step(optimizer, is_for_model=checks is owner)
+def _clip_norm(original: Callable[..., None], parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> None:
+    parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    groups = _group_by_checks(parameters)
+    for checks in filter(None, groups):
+        if max_norm == checks.max_grad_norm and len(groups) == 1:
+            return checks.on_clipping(parameters)  # Clipping twice would round differently.
+        checks.check_norm_clipping(groups[checks], max_norm)
+    original(parameters, max_norm, *args, **kwargs)
+
+
+def _clip_value(original: Callable[..., None], parameters: Any, clip_value: float, *args: Any, **kwargs: Any) -> None:
+    parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    groups = _group_by_checks(parameters)
+    for checks in filter(None, groups):
+        checks.check_value_clipping(groups[checks], clip_value)
+    # PyTorch fails if there is no gradient at all, as after an update that the context has skipped for an overflow.
+    if not any(groups) or any(parameter.grad is not None for parameter in parameters):
+        original(parameters, clip_value, *args, **kwargs)
+
+
+def _scale(original: Callable[..., Any], scaler: GradScaler, outputs: Any) -> Any:
+    """Reject a loss that its context would not unscale. Once it is scaled, it looks like any other loss."""
+    owners = (find_checks(leaf) for loss in tensors(outputs) for leaf in leaves(loss))
+    if scaler.is_enabled() and any(checks and not checks.has_scaler for checks in owners):
+        raise ArgumentError(
+            f"GradScaler would multiply this loss by {scaler.get_scale():g}, but each layer is updated during the "
+            "backward pass, before the scaler can unscale its gradient. Pass it to the context as scaler=, and "
+            "replace scaler.unscale_(), scaler.step() and scaler.update() by optimizer.step()."
+        )
+    if scaler in ADAPTERS:
+        ADAPTERS[scaler].has_scaled = True
+    return original(scaler, outputs)
+
+
+def _on_step(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    owner = next(filter(None, map(find_checks, get_parameters(optimizer))), None)
+    for checks in _OPEN.copy():
+        checks.on_any_step(optimizer, is_for_model=checks is owner)
 
 
 @contextmanager

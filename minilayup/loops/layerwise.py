@@ -26,12 +26,12 @@ from ..weights.gradients import GradientTransform, resolve_max_norm
 from ..weights.hooks import Gradients, Grads
 from ..weights.memory import Memory
 from ..weights.model_checks import check_model
-from ..weights.replica import Replica, trainable
+from ..weights.replica import Replica
 from .bindings import InPlaceReplica, ParameterBindings, ParameterState, copy_optimizer_state
 from .context import OPEN_CONTEXTS, Context
 from .forward_hooks import ForwardHooks
 from .grad_scaler import GradScalerAdapter
-from .guards import Guards
+from .guards import install_guards
 from .loop_checks import LoopChecks, get_parameters
 from .pass_through import PassThroughGuard
 from .torch_optimizers import TorchOptimizers
@@ -135,7 +135,7 @@ class layerwise(Context):
         self._is_in_backward = False
         self._has_seen_forward = False  # Since the last backward pass. A compiled function hides the forward pass.
         self._has_parameter_grads = False  # Whether the current backward pass has reached a parameter.
-        self._pass_through = PassThroughGuard(_find_owner)
+        self._pass_through = PassThroughGuard()
         self._previous_states: dict[str, ParameterState] = {}  # Optimizer state from before `_rebuild`, by name.
 
     def _create_rule(
@@ -197,8 +197,8 @@ class layerwise(Context):
 
     def _attach(self) -> None:
         """Create a replica of the trainable parameters and its optimizer state."""
-        leaves = [parameters for _, _, parameters in trainable(self._model, self._layers)]
-        self._parameters = [parameter for layer_parameters in leaves for parameter in layer_parameters]
+        self._parameters = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
+        self._checks.parameters = frozenset(self._parameters)
         # Frozen weights are not copied, unless they would keep the storage of a previous replica alive.
         frozen = {name for name, parameter in self._model.named_parameters() if not parameter.requires_grad}
         self._replica = self._create_replica(self._parameters[0].device, frozen - self._previous_states.keys())
@@ -208,7 +208,7 @@ class layerwise(Context):
         self._rule_memory = Memory()
         for layer in self._replica.layers:
             layer.state = self.rule.begin(layer, self._rule_memory)
-        self._bindings = ParameterBindings(self._model, leaves, self._replica)
+        self._bindings = ParameterBindings(self._model, self._replica)
 
     def _detach(self) -> None:
         """Free the replica. The loop may keep the context, for its step count or its `state_dict`."""
@@ -224,8 +224,7 @@ class layerwise(Context):
         self._attach()
         until.callback(self._detach)
         if self._loss_scale is not None:
-            self._loss_scale.open()
-            until.callback(self._loss_scale.close)
+            self._loss_scale.open(until)
         self._add_grad_hooks()
         until.callback(self._remove_grad_hooks)
         self._gradients.clear()
@@ -236,9 +235,9 @@ class layerwise(Context):
             before=self._on_forward_start,
             after=self._on_forward_end,
             on_recompute=self._on_backward_start,  # Reentrant checkpointing is about to nest another backward pass.
+            until=until,
         )
-        until.callback(self._forward_hooks.remove)
-        until.enter_context(_GUARDS.install(self._checks))
+        install_guards(self._checks, until)
         if isinstance(self.rule, TorchOptimizers):
             self.rule.replace_steps(self._on_optimizer_step, until)
 
@@ -328,7 +327,7 @@ class layerwise(Context):
 
         inputs_require_grad = any(tensor.requires_grad for tensor in inputs)
         if inputs_require_grad and any(parameter.requires_grad for parameter in self._parameters):
-            self._pass_through.inspect_forward(self, self.steps, inputs, outputs, self._on_pass_through)
+            self._pass_through.inspect_forward(self._checks, self.steps, inputs, outputs, self._on_pass_through)
 
     def _on_backward_start(self) -> None:
         if self._is_in_backward:
@@ -343,7 +342,7 @@ class layerwise(Context):
 
     def _on_pass_through(self) -> None:
         """Suspend updates while a backward pass for another `layerwise` context runs through this model."""
-        if self in OPEN_CONTEXTS and not self._pass_through.is_active:  # A graph may outlive the context.
+        if self in OPEN_CONTEXTS and not self._pass_through.stashed_grads:  # A graph may outlive the context.
             self._on_backward_start()
             self._pass_through.stash_grads(self._parameters)
             self._gradients.accumulating = True
@@ -378,7 +377,7 @@ class layerwise(Context):
 
     def _advance(self) -> None:
         """Advance to the next micro-batch or step, unless the backward pass was not meant to train this model."""
-        if self._pass_through.is_active:
+        if self._pass_through.stashed_grads:
             self._pass_through.restore_grads()
             self._gradients.rewind()
             self._prepare_micro_batch()
@@ -494,15 +493,3 @@ def _find_sparse(model: nn.Module) -> list[str]:
         is_sparse = isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse
         dense |= {p for name, p in module.named_parameters(recurse=False) if not is_sparse or name != "weight"}
     return [name for name, parameter in model.named_parameters() if parameter.requires_grad and parameter not in dense]
-
-
-def _find_owner(parameter: Tensor) -> layerwise | None:
-    """Return the `layerwise` context that has a gradient hook on a parameter, or None."""
-    for hook in (parameter._post_accumulate_grad_hooks or {}).values():
-        owner = getattr(hook, "__self__", None)
-        if isinstance(owner, layerwise):
-            return owner
-    return None
-
-
-_GUARDS = Guards(lambda parameter: getattr(_find_owner(parameter), "_checks", None))

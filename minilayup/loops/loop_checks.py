@@ -51,6 +51,7 @@ class LoopChecks:
         max_grad_norm: The context's option.
         has_scaler: Whether the context has an enabled ``scaler=``.
         other_mode: Text that precedes other advice, if the context has a better way.
+        parameters: The parameters that the context trains.
     """
 
     model: nn.Module
@@ -59,6 +60,7 @@ class LoopChecks:
     max_grad_norm: float | None
     has_scaler: bool
     other_mode: str = ""
+    parameters: frozenset[Tensor] = frozenset()
     _passes: int = 0  # Backward passes since the loop last called step().
     _total_passes: int = 0
     _rates: list[float] | None = None  # Learning rates after the latest backward pass.

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from ..errors import ArgumentError
 from ..weights.hooks import leaves
+from .guards import find_checks
 
 ADVICE = (
     "To train only the upstream model, as in a generator's step, call requires_grad_(False) on this model while you "
@@ -23,19 +24,13 @@ class PassThroughGuard:
     This matches a GAN with two optimizers, where the critic's ``zero_grad()`` discards the gradients that the
     generator step leaves in the critic.
 
-    Args:
-        find_owner: Returns the `layerwise` context that trains a parameter, or None.
+    Attributes:
+        stashed_grads: The model's own gradients during such a backward pass. Otherwise it is empty.
     """
 
-    def __init__(self, find_owner: Callable[[Tensor], object]) -> None:
-        self._find_owner = find_owner
-        self._stashed_grads: list[tuple[nn.Parameter, Tensor | None]] | None = None
+    def __init__(self) -> None:
+        self.stashed_grads: dict[Tensor, Tensor | None] = {}
         self._has_warned = False
-
-    @property
-    def is_active(self) -> bool:
-        """Whether the current backward pass belongs to another `layerwise` context."""
-        return self._stashed_grads is not None
 
     def inspect_forward(
         self, owner: object, steps: int, inputs: list[Tensor], outputs: list[Tensor], on_reached: Callable[[], None]
@@ -43,8 +38,8 @@ class PassThroughGuard:
         """Hook the outputs of a forward pass if its inputs come from a model in another `layerwise` context.
 
         Args:
-            owner: The context that trains this model.
-            steps: Number of optimizer steps that ``owner`` has completed.
+            owner: The checks of the context that trains this model.
+            steps: Number of optimizer steps that this context has completed.
             inputs: Input tensors of the forward pass.
             outputs: Output tensors of the forward pass.
             on_reached: Called when a backward pass for the other context reaches the outputs.
@@ -53,7 +48,7 @@ class PassThroughGuard:
             ArgumentError: If this model has never taken a step, so the user may intend to train both models.
         """
         outputs = [tensor for tensor in outputs if tensor.grad_fn is not None]
-        upstream_owners = (self._find_owner(leaf) for tensor in inputs for leaf in leaves(tensor))
+        upstream_owners = (find_checks(leaf) for tensor in inputs for leaf in leaves(tensor))
         if not outputs or all(upstream in (None, owner) for upstream in upstream_owners):
             return
 
@@ -74,12 +69,12 @@ class PassThroughGuard:
 
     def stash_grads(self, parameters: Iterable[nn.Parameter]) -> None:
         """Save and clear the gradients that earlier micro-batches have accumulated."""
-        self._stashed_grads = [(parameter, parameter.grad) for parameter in parameters]
-        for parameter, _ in self._stashed_grads:
+        for parameter in parameters:
+            self.stashed_grads[parameter] = parameter.grad
             parameter.grad = None
 
     def restore_grads(self) -> None:
         """Replace the current gradients with those that `stash_grads` saved, if it was called."""
-        for parameter, grad in self._stashed_grads or ():
+        for parameter, grad in self.stashed_grads.items():
             parameter.grad = grad
-        self._stashed_grads = None
+        self.stashed_grads.clear()

@@ -4,6 +4,7 @@ import copy
 import io
 import pickle
 import warnings
+from contextlib import ExitStack
 
 import pytest
 import torch
@@ -125,9 +126,9 @@ def test_hooks_run_once_around_a_compiled_model(compile_model):
     model = Stack([nn.Linear(2, 2)])
     compiled = compile_model(model, backend="eager")
     calls = []
-    hooks = ForwardHooks(model, lambda: calls.append("before"), lambda inputs, outputs: calls.append("after"))
-    compiled(torch.ones(2))
-    hooks.remove()
+    with ExitStack() as stack:
+        ForwardHooks(model, lambda: calls.append("before"), lambda *_: calls.append("after"), lambda: None, stack)
+        compiled(torch.ones(2))
     compiled(torch.ones(2))
     assert calls == ["before", "after"]
 
@@ -152,8 +153,12 @@ def test_one_context_per_epoch_compiles_once(compile_model):
 def test_overlapping_hooks_act_like_those_of_the_public_interface():
     first, second = nn.Linear(2, 2), nn.Linear(2, 2)
     calls = []
-    hooks = [ForwardHooks(model, lambda: None, lambda inputs, _: calls.append(inputs)) for model in (first, second)]
-    hooks[0].remove()
+    stacks = [ExitStack(), ExitStack()]
+    hooks = [
+        ForwardHooks(model, lambda: None, lambda inputs, _: calls.append(inputs), lambda: None, stack)
+        for model, stack in zip((first, second), stacks)
+    ]
+    stacks[0].close()
     x = torch.ones(2)
     with nn.modules.module.register_module_forward_hook(lambda *_: calls.append("user")):
         first(x)
@@ -161,7 +166,7 @@ def test_overlapping_hooks_act_like_those_of_the_public_interface():
     with pytest.raises(RuntimeError):
         second(torch.ones(3))
     assert hooks[1]._outermost is None
-    hooks[1].remove()
+    stacks[1].close()
     second(x)
     assert calls == ["user", [x], "user"]
     assert not nn.modules.module._has_any_global_hook()

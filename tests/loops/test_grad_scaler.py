@@ -114,3 +114,14 @@ def test_last_context_to_exit_restores_the_original_method():
     released.set()
     thread.join()
     assert GradScaler.scale is original
+
+
+def test_compiled_function_may_scale_the_loss():
+    torch.compiler.reset()
+    model = torch.nn.Linear(2, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    scaler = torch.amp.GradScaler("cpu")
+    compute_loss = torch.compile(lambda x: scaler.scale(model(x).sum()), backend="eager")
+    with lu.layerwise(model, torch.optim.SGD(model.parameters(), lr=1), scaler=scaler):
+        compute_loss(torch.ones(2)).backward()
+    assert model.weight.tolist() == [[-1, -1]]

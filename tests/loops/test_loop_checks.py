@@ -305,3 +305,14 @@ def test_ddp_wrapper_is_reported_even_if_the_context_gets_the_inner_model(is_unw
                 compute_loss(wrapper, *make_batches(1)[0])
     finally:
         torch.distributed.destroy_process_group()
+
+
+def test_compiled_clipping_runs_in_a_context_that_replaces_it():
+    torch.compiler.reset()
+    model = nn.Linear(2, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    clip = torch.compile(lambda: nn.utils.clip_grad_norm_(model.parameters(), 0.5), backend="eager")
+    with lu.layerwise(model, torch.optim.SGD(model.parameters(), lr=1), update="block", max_grad_norm=0.5):
+        model(torch.ones(2)).sum().backward()
+        clip()
+    assert model.weight.norm().item() == pytest.approx(0.5)
