@@ -394,7 +394,7 @@ class Copier:
         if isinstance(value, CONTAINERS):
             result.clear()
             self._extend(result, value)
-        elif result is not value and has_attributes(value):
+        elif result is not value:
             for key, item in get_attributes(value).items():
                 set_attribute(result, key, self(item))
         return result

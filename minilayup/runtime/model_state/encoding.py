@@ -44,13 +44,16 @@ from .changes import (
 
 Record = dict[str, Any]
 
+
+def _index_by_name(*classes: type) -> dict[str, Any]:
+    return {cls.__name__: cls for cls in classes}
+
+
 _JSON_TYPES = {type(None), bool, int, float, str}
-_TEXT_TYPES: dict[str, Any] = {
-    cls.__name__: cls for cls in (complex, Decimal, Fraction, torch.device, PosixPath, date, datetime)
-}
-_SEQUENCES = {cls.__name__: cls for cls in (list, tuple, set, frozenset, torch.Size, bytes, bytearray)}
-_MAPPINGS = {cls.__name__: cls for cls in (dict, OrderedDict, Counter)}
-_FACTORIES = {cls.__name__: cls for cls in (int, float, list, set, dict)}
+_TEXT_TYPES = _index_by_name(complex, Decimal, Fraction, torch.device, PosixPath, date, datetime)
+_SEQUENCES = _index_by_name(list, tuple, set, frozenset, torch.Size, bytes, bytearray)
+_MAPPINGS = _index_by_name(dict, OrderedDict, Counter)
+_FACTORIES = _index_by_name(int, float, list, set, dict)
 
 
 def encode(changes: list[Change], source: ModelCopy) -> Record:
@@ -184,23 +187,22 @@ class _Decoder:
                 return next(value for key, value in vars(torch).items() if key == name and type(value) is torch.dtype)
             case ["items", name, nodes, maxlen]:
                 items = [self._decode_item(item, (*path, index)) for index, item in enumerate(nodes)]
-                return self._build_sequence(name, items, maxlen, path)
+                if name == "deque":
+                    return deque(items, maxlen)
+                return _SEQUENCES[name](items) if name in _SEQUENCES else self._imitate("items", name, items, path)
             case ["dict", name, pairs, factory]:
                 entries = {}
                 for key_node, item in pairs:  # Tensors must be read in the order in which they were written.
                     key = self._decode_item(key_node, path)
                     entries[key] = self._decode_item(item, (*path, key))
-                return self._build_dict(name, entries, factory, path)
+                if name == "defaultdict" and factory in _FACTORIES:
+                    return defaultdict(_FACTORIES[factory], entries)
+                return _MAPPINGS[name](entries) if name in _MAPPINGS else self._imitate("dict", name, entries, path)
             case ["object", name, nodes]:
-                return self._build_object(name, {k: self.decode(item, (*path, k)) for k, item in nodes.items()}, path)
-            case ["enum", name, value]:
-                value, example = self.decode(value, path), self._find_example(name, path)
-                return MISSING if example is MISSING else type(example)(value)
-            case ["generator", name, state]:
-                state, example = self.decode(state, path), self._find_example(name, path)
-                if example is not MISSING:
-                    GENERATORS[type(example)][1](example, state)
-                return example
+                attributes = {key: self.decode(item, (*path, key)) for key, item in nodes.items()}
+                return self._imitate("object", name, attributes, path)
+            case ["enum" | "generator" as tag, name, state]:
+                return self._imitate(tag, name, self.decode(state, path), path)
             case ["other", name]:
                 example = self._find_example(name, path)
                 if not callable(example) and not isinstance(example, (Tensor, *RESOURCES)):
@@ -214,34 +216,28 @@ class _Decoder:
         self.lost.append(path)
         return None
 
-    def _build_sequence(self, name: str, items: list[Any], maxlen: int | None, path: Path) -> Any:
-        if name in _SEQUENCES:
-            return _SEQUENCES[name](items)
-        if name == "deque":
-            return deque(items, maxlen)
-        example = self._find_example(name, path)
-        return MISSING if example is MISSING else getattr(example, "_make", type(example))(items)
-
-    def _build_dict(self, name: str, items: dict[Any, Any], factory: str | None, path: Path) -> Any:
-        if name in _MAPPINGS:
-            return _MAPPINGS[name](items)
-        if name == "defaultdict" and factory in _FACTORIES:
-            return defaultdict(_FACTORIES[factory], items)
-        if (example := self._find_example(name, path)) is not MISSING:
-            example.clear()
-            for key, item in items.items():
-                example[key] = item
-        return example
-
-    def _build_object(self, name: str, attributes: dict[str, Any], path: Path) -> Any:
-        if (result := self._find_example(name, path)) is MISSING:
+    def _imitate(self, tag: str, name: str, contents: Any, path: Path) -> Any:
+        """Return a value with the decoded contents and the class that the example has at a path, or `MISSING`."""
+        if (example := self._find_example(name, path)) is MISSING:
             return MISSING
-        for key, value in attributes.items():
-            if value is MISSING:
-                self.lost.append((*path, key))
-            else:
-                set_attribute(result, key, value)
-        return result
+        match tag:
+            case "enum":
+                return type(example)(contents)
+            case "items":
+                return getattr(example, "_make", type(example))(contents)
+            case "generator":
+                GENERATORS[type(example)][1](example, contents)
+            case "dict":
+                example.clear()
+                for key, item in contents.items():
+                    example[key] = item
+            case "object":
+                for key, value in contents.items():
+                    if value is MISSING:
+                        self.lost.append(path)
+                    else:
+                        set_attribute(example, key, value)
+        return example
 
     def _find_example(self, name: str, path: Path) -> Any:
         """Return a copy of the example's value at a path, if it has this name. An item stands for the later ones."""
