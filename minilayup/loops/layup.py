@@ -21,7 +21,7 @@ from ..optimizers.schedulers import Scheduled
 from ..rules import Schedule
 from ..runtime.comm.transport import warn_about_skipped_sends
 from ..runtime.gpu.streams import select_device
-from ..runtime.network.named_weights import name_weights
+from ..runtime.network.named_weights import get_weight_names
 from ..weights.model_checks import reject_mps
 from ..weights.replica import device_of, trainable
 from .context import OPEN_CONTEXTS
@@ -185,7 +185,7 @@ class layup:
         else:
             options |= {"optimizer": optimizer, "layers": layers, "update": update}
             self._context = BackwardContext(model, self._group, self._state, **options)
-            names = {tensor: name for name, tensor in name_weights(model).items()}
+            names = get_weight_names(model)
             order = [[names[parameter] for parameter in parameters] for *_, parameters in trainable(model, layers)]
             layout = {"set of trainable layers": sorted(map(sorted, order)), WEIGHT_ORDER: order}
         self._shared_settings = {

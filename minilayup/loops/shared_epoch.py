@@ -92,7 +92,7 @@ class SharedEpoch:
         self._latest = (start, 0)  # The end of the latest batch's step, and the count of steps before that batch.
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
-        return SizedIterator(self._enumerate(), len(self._indices))
+        return SizedIterator(self._enumerate(), self._indices)
 
     def _enumerate(self) -> Iterator[tuple[int, Any]]:
         lock = threading.Lock()  # A subclass of DataLoader may load in a thread.
@@ -157,7 +157,7 @@ class SharedEpoch:
 
         sampler = vars(loader)[name]
         # Persistent workers keep the sampler that they have started with.
-        attributes = _REPLACEMENTS.setdefault(loader, {name: ClaimedSampler(sampler), "_iterator": None})
+        attributes = _REPLACEMENTS.setdefault(loader, {name: ClaimedSampler(iter(()), sampler), "_iterator": None})
         attributes[name].batches = _select_batches(sampler, claims, mesh.ranks, seed=int(mesh.token[:3].hex(), 16))
         originals = {key: getattr(loader, key) for key in attributes}
         try:
@@ -177,22 +177,8 @@ class SharedEpoch:
 class SizedIterator(Iterator[Any]):
     """An iterator with the length that it has with DDP, which loggers ask for. A rank may get more or fewer items."""
 
-    def __init__(self, items: Iterator[Any], length: int) -> None:
-        self._items = items
-        self._length = length
-
-    def __next__(self) -> Any:
-        return next(self._items)
-
-    def __len__(self) -> int:
-        return self._length
-
-
-class ClaimedSampler(Iterator[Any]):
-    """A replacement for a loader's batch sampler, which has its attributes but yields ``batches``."""
-
-    def __init__(self, original: Any) -> None:
-        self.batches: Iterator[Any] = iter(())
+    def __init__(self, batches: Iterator[Any], original: Sized) -> None:
+        self.batches = batches
         self._original = original
 
     def __next__(self) -> Any:
@@ -200,6 +186,10 @@ class ClaimedSampler(Iterator[Any]):
 
     def __len__(self) -> int:
         return len(self._original)
+
+
+class ClaimedSampler(SizedIterator):
+    """A replacement for a loader's batch sampler, which has its attributes but yields ``batches``."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._original, name)

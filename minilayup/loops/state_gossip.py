@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ..host.packing import pack, unpack
-from ..runtime.network.named_weights import name_weights
+from ..runtime.network.named_weights import get_weight_names
 from ..runtime.network.sockets import Frame, FrameType
 from .peer_group import PeerGroup
 from .step_transport import has_exploded
@@ -45,7 +45,7 @@ class StateGossip:
 
     def start(self, optimizers: list[Optimizer]) -> None:
         """Exchange the state of these optimizers, starting from the lowest rank's. This is a collective."""
-        self._names = {tensor: name for name, tensor in name_weights(self._model).items()}
+        self._names = get_weight_names(self._model)
         self._group.mesh.on[FrameType.STATE] = self._on_state
         self._group.mesh.on[FrameType.STATE_REPLY] = self._on_reply
         for optimizer in optimizers:

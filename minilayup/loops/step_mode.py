@@ -52,7 +52,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ..errors import ArgumentError, warn
 from ..gossip import EXCHANGES
-from ..runtime.network.named_weights import name_weights
+from ..runtime.network.named_weights import get_weight_names, name_weights
 from ..weights.memory import count_bytes
 from ..weights.replica import Layer, Replica, trainable
 from .bindings import HOW_TO_CHANGE, find_mismatch
@@ -131,8 +131,7 @@ class StepMode:
                 self._buckets[bucket] = LoopWeights(bucket, self._transport.baselines)
                 self._transport.set_baseline(bucket)
 
-        self._until = ExitStack()
-        until.callback(self._until.close)
+        self._until = until.enter_context(ExitStack())
         for optimizer in self._given:
             self._add_hooks(optimizer)
         if self._buckets:  # The loop may compile optimizer.step().
@@ -311,7 +310,7 @@ class StepMode:
         """
         model_layers = list(trainable(self._model, layers))
         weights = name_weights(self._model)
-        names = {tensor: name for name, tensor in weights.items()}
+        names = get_weight_names(self._model)
         members = [set(get_parameters(optimizer)) for optimizer in unwrap(self._given)]
         owners = {name: tuple(tensor in member for member in members) for name, tensor in weights.items()}
 

@@ -66,7 +66,7 @@ class Blueprint:
     def __repr__(self) -> str:
         groups = [", ".join(f"{key}={describe(value)}" for key, value in group.items()) for group in self.groups]
         members = [(member.name, member.group, member.state) for member in self.members.values()]
-        attributes = {key: value for key, value in self.attributes.items() if key != "defaults"}
+        attributes = _omit(self.attributes, "defaults")
         return f"{self.cls.__name__}({'; '.join(groups)}) #{fingerprint([sorted(members), attributes])}"
 
     def instantiate(self, parameters: Iterable[tuple[Member, Tensor]] = ()) -> Optimizer:
@@ -102,14 +102,18 @@ class Blueprint:
         return replace(self, members=members)
 
 
+def _omit(items: Mapping[str, Any], *keys: str) -> dict[str, Any]:
+    return {key: value for key, value in items.items() if key not in keys}
+
+
 def get_options(group: Mapping[str, Any]) -> Options:
     """Return the hyperparameters of an entry of ``optimizer.param_groups``."""
-    return {key: value for key, value in group.items() if key not in ("params", "param_names")}
+    return _omit(group, "params", "param_names")
 
 
 def get_attributes(optimizer: Optimizer) -> dict[str, Any]:
     """Return an optimizer's instance attributes, without ``state`` and ``param_groups``."""
-    return {key: value for key, value in vars(optimizer).items() if key not in ("state", "param_groups")}
+    return _omit(vars(optimizer), "state", "param_groups")
 
 
 def get_arguments(factory: Any) -> Mapping[str, inspect.Parameter]:
@@ -153,7 +157,7 @@ def capture(optimizer: Optimizer, names: Mapping[Tensor, str]) -> Blueprint:
             )
 
     # Hooks and a scheduler's wrapper of step() act on the original optimizer, so copies must not call them.
-    attributes = {key: value for key, value in get_attributes(optimizer).items() if key != "step"}
+    attributes = _omit(get_attributes(optimizer), "step")
     attributes |= {key: {} for key in attributes if key.startswith("_optimizer_") and key.endswith("_hooks")}
     return Blueprint(type(optimizer), attributes, groups, members)
 

@@ -11,6 +11,7 @@ import ctypes
 import os
 import sys
 import threading
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import cache
@@ -150,11 +151,11 @@ class Memory:
 
     def sizes(self) -> dict[str, int]:
         """Return the bytes per device that `SharedMemory` needs for the same buffers."""
-        total: dict[str, int] = {}
+        total: Counter[str] = Counter()
         for buffer in self.buffers + self._excluded:
             device = str(buffer.device) if isinstance(buffer, Tensor) else "cpu"
             size = buffer.nbytes if isinstance(buffer, Tensor) else 8 * len(buffer)
-            total[device] = total.get(device, 0) + align(size)
+            total[device] += align(size)
         return total
 
     def save(self, known: Container[int] = ()) -> list[Any]:

@@ -7,7 +7,6 @@ and repeats only numbers that no rank has announced yet.
 
 from __future__ import annotations
 
-import itertools
 import struct
 from collections import defaultdict, deque
 from collections.abc import Iterator
@@ -44,14 +43,13 @@ class SharedCounters:
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
         self._counters: defaultdict[int, Counter] = defaultdict(Counter)
-        self._keys = itertools.count(1)
         self._key = 0  # Of the latest counter.
         mesh.on[FrameType.CLAIM] = self._on_claim
         mesh.on[FrameType.GRANT] = self._on_grant
 
     def claim(self, total: int) -> Iterator[int]:
         """Return this rank's share of ``range(total)``. The n-th calls of all ranks use the same counter."""
-        self._key = next(self._keys)
+        self._key += 1
         return self._claim(self._key, total)
 
     def claim_ahead(self) -> None:

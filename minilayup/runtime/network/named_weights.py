@@ -9,11 +9,16 @@ from torch import Tensor, nn
 from ...weights.copying import hash_tensors
 
 
-def name_weights(model: nn.Module) -> dict[str, Tensor]:
-    """Return a model's parameters and buffers, by names that do not depend on the order of their registration."""
+def get_weight_names(model: nn.Module) -> dict[Tensor, str]:
+    """Return a name for each parameter and buffer that does not depend on the order of their registration."""
     pairs = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
-    names = {tensor: name for name, tensor in sorted(pairs, key=itemgetter(0))}  # A tied tensor has several.
-    return {name.replace("_orig_mod.", ""): tensor for tensor, name in names.items()}  # One rank may be compiled.
+    # A tied tensor has several names, and one rank may be compiled.
+    return {tensor: name.replace("_orig_mod.", "") for name, tensor in sorted(pairs, key=itemgetter(0))}
+
+
+def name_weights(model: nn.Module) -> dict[str, Tensor]:
+    """Return a model's parameters and buffers by their `get_weight_names`."""
+    return {name: tensor for tensor, name in get_weight_names(model).items()}
 
 
 def hash_by_name(tensors: dict[str, Tensor]) -> dict[str, str]:
