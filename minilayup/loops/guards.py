@@ -49,14 +49,15 @@ def find_checks(parameter: Tensor) -> LoopChecks | None:
 
 @contextmanager
 def _patch_torch() -> Iterator[None]:
+    eager = torch.compiler.disable  # Inside a compiled function, the checks would not run.
     # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
-    clip_norm = partial(_clip_norm, utils.clip_grads_with_norm_)
+    clip_norm = partial(eager(_clip_norm), utils.clip_grads_with_norm_)
     scale = GradScaler.scale
     with (
         patch.object(utils.clip_grad, "_clip_grads_with_norm_", clip_norm),
         patch.object(utils, "clip_grads_with_norm_", clip_norm),
-        _intercept(clip_grad_value_, _clip_value),
-        patch.object(GradScaler, "scale", lambda scaler, outputs: _scale(scale, scaler, outputs)),
+        _intercept(clip_grad_value_, eager(_clip_value)),
+        patch.object(GradScaler, "scale", eager(lambda scaler, outputs: _scale(scale, scaler, outputs))),
         register_optimizer_step_pre_hook(_on_step),
     ):
         yield

@@ -316,3 +316,23 @@ def test_compiled_clipping_runs_in_a_context_that_replaces_it():
         model(torch.ones(2)).sum().backward()
         clip()
     assert model.weight.norm().item() == pytest.approx(0.5)
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda model, loss: nn.utils.clip_grad_norm_(model.parameters(), 0.5), "clip_grad_norm_ has no effect"),
+        (lambda model, loss: nn.utils.clip_grad_value_(model.parameters(), 0.5), "clip_grad_value_ has no effect"),
+        (lambda model, loss: torch.amp.GradScaler("cpu").scale(loss), "GradScaler would multiply"),
+    ],
+    ids=["norm", "value", "scaler"],
+)
+def test_compiled_calls_are_rejected_like_eager_ones(call, message):
+    warnings.filterwarnings("ignore", "The .grad attribute")  # The compiler inspects the loss.
+    torch.compiler.reset()
+    model = nn.Linear(2, 1)
+    with lu.layerwise(model, torch.optim.SGD(model.parameters(), lr=1)):
+        loss = model(torch.ones(2)).sum()
+        loss.backward()
+        with pytest.raises(lu.ArgumentError, match=message):
+            torch.compile(call, backend="eager")(model, loss)
