@@ -241,7 +241,8 @@ class layup:
             stop: The index before which all ranks stop, if that is before the end of the epoch.
 
         Raises:
-            ArgumentError: If the context is not open, the loader has no length, or the model runs collectives.
+            ArgumentError: If the context is not open, the model runs collectives, or the loader has no length or
+                wraps a ``DataLoader`` that has a ``DistributedSampler``.
         """
         if self._context not in OPEN_CONTEXTS:
             raise ArgumentError("context.enumerate needs an open context. Call it inside 'with lu.layup(...)'.")

@@ -12,7 +12,7 @@ from __future__ import annotations
 import copy
 import random
 import threading
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Sized
 from itertools import islice, repeat, tee
 from operator import eq
 from typing import TYPE_CHECKING, Any
@@ -63,8 +63,8 @@ class SharedEpoch:
                 "If it wraps a DataLoader, pass that DataLoader, and wrap the result of context.enumerate instead. "
                 "For an endless stream of batches, pass range(steps), and call next() on the stream in the loop."
             ) from None
-        wrapped = () if isinstance(self._loader, DataLoader) else getattr(self._loader, "__dict__", {}).values()
-        if group.world_size > 1 and any(_find_shared_sampler(item, group.world_size) for item in wrapped):
+        ranks = group.world_size
+        if ranks > 1 and any(_find_shared_sampler(item, ranks) for item in _list_wrapped(self._loader)):
             raise ArgumentError(
                 f"This {type(self._loader).__name__} hides the DistributedSampler of a DataLoader, so no rank could "
                 "take a straggler's batches. Pass that DataLoader, and wrap the result of context.enumerate instead. "
@@ -193,6 +193,16 @@ class ClaimedSampler(SizedIterator):
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._original, name)
+
+
+def _list_wrapped(loader: Any) -> list[Any]:
+    """Return the iterables among a wrapper's attributes, and among theirs in turn."""
+    found = [loader]
+    for item in found:  # The list grows until it has them all.
+        if not isinstance(item, DataLoader):
+            attributes = getattr(item, "__dict__", {}).values()
+            found += [value for value in attributes if isinstance(value, Iterable) and id(value) not in map(id, found)]
+    return found[1:]
 
 
 def _find_shared_sampler(loader: Any, ranks: int) -> str | None:

@@ -296,8 +296,9 @@ class Logged:
 def test_wrapper_that_would_lose_a_stragglers_batches_is_rejected(ranks, monkeypatch):
     with enter_ranks(monkeypatch, make_zeros(ranks)) as contexts:
         shared = DataLoader(range(8), sampler=DistributedSampler(range(8), ranks, 0))
-        with pytest.raises(lu.ArgumentError, match="Logged hides") if ranks > 1 else nullcontext():
-            contexts[0].enumerate(Logged(shared))
+        for wrapper in (Logged(shared), Logged(Logged(shared)), Logged(tqdm(shared, disable=True))):
+            with pytest.raises(lu.ArgumentError, match="Logged hides") if ranks > 1 else nullcontext():
+                contexts[0].enumerate(wrapper)
         for context in contexts:
             assert len(context.enumerate(Logged(DataLoader(range(8))))) == 8
 
