@@ -39,8 +39,6 @@ def install_guards(checks: LoopChecks, until: ExitStack) -> None:
 
 def find_checks(parameter: Tensor) -> LoopChecks | None:
     """Return the checks of the `layerwise` context that trains a parameter, or None."""
-    if torch.compiler.is_dynamo_compiling():  # The checks cannot be compiled.
-        return None
     for checks in _OPEN.copy():  # Another thread may close its context.
         if parameter in checks.parameters:
             return checks
@@ -49,7 +47,7 @@ def find_checks(parameter: Tensor) -> LoopChecks | None:
 
 @contextmanager
 def _patch_torch() -> Iterator[None]:
-    eager = torch.compiler.disable  # Inside a compiled function, the checks would not run.
+    eager: Callable[[Any], Any] = torch.compiler.disable  # Inside a compiled function, the checks would not run.
     # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
     clip_norm = partial(eager(_clip_norm), utils.clip_grads_with_norm_)
     scale = GradScaler.scale
@@ -58,7 +56,7 @@ def _patch_torch() -> Iterator[None]:
         patch.object(utils, "clip_grads_with_norm_", clip_norm),
         _intercept(clip_grad_value_, eager(_clip_value)),
         patch.object(GradScaler, "scale", eager(lambda scaler, outputs: _scale(scale, scaler, outputs))),
-        register_optimizer_step_pre_hook(_on_step),
+        register_optimizer_step_pre_hook(eager(_on_step)),
     ):
         yield
 

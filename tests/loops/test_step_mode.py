@@ -282,7 +282,7 @@ def test_compiled_model_and_step_are_exact_and_sends_are_not_compiled(monkeypatc
         return model, context
 
     is_compiling = []
-    monkeypatch.setattr(PeerGroup, "announce_steps", lambda *_: is_compiling.append(torch.compiler.is_compiling()))
+    monkeypatch.setattr(PeerGroup, "end_step", lambda *_: is_compiling.append(torch.compiler.is_compiling()))
     model, context = run(step_layup)
     assert_same_weights(model, run(do_nothing)[0])
     assert set(is_compiling) == {False}
