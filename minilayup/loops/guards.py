@@ -47,7 +47,8 @@ def find_checks(parameter: Tensor) -> LoopChecks | None:
 
 @contextmanager
 def _patch_torch() -> Iterator[None]:
-    eager: Callable[[Any], Any] = torch.compiler.disable  # Inside a compiled function, the checks would not run.
+    # Compiled code would skip the checks. torch.compiler.disable would spend seconds on importing the compiler now.
+    eager = torch._disable_dynamo  # type: ignore[attr-defined]
     # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
     clip_norm = partial(eager(_clip_norm), utils.clip_grads_with_norm_)
     scale = GradScaler.scale

@@ -1,5 +1,7 @@
 """A loop that keeps ``optimizer.step()`` matches torch, or gets an error or one warning that names the fix."""
 
+import subprocess
+import sys
 import warnings
 from contextlib import nullcontext
 from functools import partial
@@ -336,3 +338,15 @@ def test_compiled_calls_are_rejected_like_eager_ones(call, message):
         loss.backward()
         with pytest.raises(lu.ArgumentError, match=message):
             torch.compile(call, backend="eager")(model, loss)
+
+
+@pytest.mark.slow
+def test_context_with_a_builtin_rule_does_not_import_the_compiler():
+    code = """
+import sys, torch, minilayup as lu
+model = torch.nn.Linear(2, 1)
+with lu.layerwise(model, lu.rules.SGD()):
+    model(torch.ones(2)).sum().backward()
+print("torch._dynamo" in sys.modules)
+"""
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False\n"
