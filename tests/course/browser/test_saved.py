@@ -19,7 +19,7 @@ from IPython.display import HTML
 import minilayup as lu
 from ipywidgets import IntSlider
 from minilayup.course import figures
-from minilayup.runtime.results import plotting
+from minilayup.display import plotting
 """
 PLOT = """
 canvas = plotting.canvas(4, 1.5)

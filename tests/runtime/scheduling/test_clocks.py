@@ -120,7 +120,7 @@ def test_virtual_threads_are_not_pinned_to_a_core_outside_the_affinity_mask(core
 def test_new_process_keeps_the_memory_of_its_steps_on_the_real_clock():
     script = """
 import resource
-from minilayup.runtime.clocks import RealClock
+from minilayup.runtime.scheduling.clocks import RealClock
 
 def count_page_faults():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
