@@ -49,11 +49,16 @@ def main(victim, accumulation):
         mesh = context._group.mesh
         for index, batch in context.enumerate(loader, on_step=lambda: calls.append(1), accumulation=accumulation):
             samples.append(batch.item())
-            if (index + 1) % accumulation == 0 or index + 1 == len(loader):
-                take_step(model, optimizer)
+            if (index + 1) % accumulation and index + 1 < len(loader):
+                continue
+            take_step(model, optimizer)
+            if context.steps == 24 and context.rank == victim:
+                mesh.barrier(TIMEOUT)  # On a busy machine, the claims of many steps could otherwise still be unsent.
             if context.steps == 25 and context.rank == victim:
                 print(json.dumps({"samples": samples}), flush=True)
                 signal.raise_signal(signal.SIGKILL)
             if context.steps == 5 and context.rank != victim:
+                assert mesh.wait(lambda: context._group.peer_steps[victim] == 24, TIMEOUT)
+                mesh.barrier(TIMEOUT)
                 assert mesh.wait(lambda: victim in mesh.lost, TIMEOUT)
     print(json.dumps({"samples": samples, "calls": len(calls), "weight": model.weight.item()}))
