@@ -226,7 +226,7 @@ class layup:
 
         The index is the one that DDP has for the batch. It never decreases, but a fast rank repeats indices and a
         straggler skips them. No rank waits for another's training. If a rank is lost, the others finish the epoch, and
-        only the batches that were claimed at that moment can be skipped or repeated. All ranks must call this method
+        only the batches that it has claimed most recently can be skipped or repeated. All ranks must call this method
         equally often, with the same options.
 
         Args:
