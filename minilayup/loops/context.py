@@ -1,4 +1,4 @@
-"""What all contexts for a custom training loop share: the step count, the state dict, and one context per model."""
+"""The base class of the context managers for custom training loops, with their step count and state dict."""
 
 from __future__ import annotations
 

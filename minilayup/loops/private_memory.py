@@ -1,8 +1,9 @@
 """Private copies of the tensors that several ranks have in the same memory, as the launcher's arguments are.
 
-With ``update="step"``, a rank copies any parameter or buffer whose memory another rank's model has too. Tied tensors of
-the model stay tied, and weights that a rank shares only with its own actor, evaluator or caller stay shared. As an
-exception, ranks that use the same GPU copy all weights that they have received through CUDA IPC.
+A rank copies any optimizer state whose memory another rank has too. With ``update="step"``, it also copies such
+parameters and buffers. Tied tensors of the model stay tied, and weights that a rank shares only with its own actor,
+evaluator or caller stay shared. As an exception, ranks that use the same GPU copy all weights that they have received
+through CUDA IPC.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""What a method calls while it trains: `Run` and `View`, on top of clocks, GPU streams and communication."""
+"""The operations of a training method: `Run` and `View`, on top of clocks, GPU streams and communication."""
