@@ -45,6 +45,7 @@ def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, lesso
         ("7ddd3ff", "08", ["2", "1", "0"]),
         ("c9b27ae9", "04", ["3", "1", "0"]),
         ("a55ee308", "04", ["3", "1", "0"]),
+        ("2df03eaf", "04", ["3", "1", "0"]),
     ],
 )
 def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):
@@ -59,8 +60,9 @@ def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson
 
 
 @pytest.mark.grading
-def test_right_answers_in_handouts_of_0_12_earn_their_points_again(tmp_path, forked_kernels):
-    shutil.copytree(GRADEBOOKS / "c9b27ae9", tmp_path, dirs_exist_ok=True)
+@pytest.mark.parametrize("release", ["c9b27ae9", "2df03eaf"])
+def test_right_answers_in_earlier_handouts_earn_their_points_again(release, tmp_path, forked_kernels):
+    shutil.copytree(GRADEBOOKS / release, tmp_path, dirs_exist_ok=True)
     course = Course(tmp_path)
     expected = course.read("points.csv")
     assert "2 graded" in course.grade("submissions.zip", "--again")
