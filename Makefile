@@ -1,11 +1,10 @@
-# Requires Python 3.10 or later. Each target installs what it needs into .venv.
+# Requires Python 3.15 or later. Each target installs what it needs into .venv.
 #
-#   make race PYTHON=python3.12     PYTHON is the interpreter that creates .venv
+#   make race PYTHON=python3.15     PYTHON is the interpreter that creates .venv
 #   make test ARGS="-k hooks -x"    ARGS is passed to the command
 #   make test-all SUBSET=1          SUBSET leaves out the exhaustive tests, as .ci/run does
 
 PYTHON ?= python3
-CONDA  ?= $(shell command -v micromamba || command -v mamba || echo conda)
 ARGS   ?=
 SUBSET ?=
 
@@ -19,15 +18,18 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start many interpreters, each of which would otherwise compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
+IS_TOO_OLD := import sys; print(sys.version_info < (3, 15))
 # An environment records absolute paths. After the clone was moved or copied, it imports another package or none.
 FIND_PACKAGE := import importlib.util as u, os; spec = u.find_spec("minilayup"); \
   print(bool(spec and spec.origin) and os.path.samefile(spec.origin, "minilayup/__init__.py"))
-ifeq ($(shell $(PY) -I -c '$(FIND_PACKAGE)' 2>/dev/null),False)
+ifeq ($(shell $(PY) -I -c '$(IS_TOO_OLD)' 2>/dev/null),True)
+  METADATA += reject-environment
+else ifeq ($(shell $(PY) -I -c '$(FIND_PACKAGE)' 2>/dev/null),False)
   METADATA += relocate
 endif
 
-.PHONY: help race lab test test-all test-slow test-gpu test-browser test-grading test-hosts test-minimum soak
-.PHONY: lint figures site results bench clean environment relocate
+.PHONY: help race lab test test-all test-slow test-gpu test-browser test-grading test-hosts soak
+.PHONY: lint figures site results bench clean environment reject-environment relocate
 .NOTPARALLEL:
 
 help: ## list the targets
@@ -41,9 +43,9 @@ lab: $(VENV)/.lab ## open your own copy of the lessons in JupyterLab (authors: A
 	@$(PY) -m minilayup lab $(ARGS)
 
 test: $(VENV)/.dev ## run the quick test suite
-	@$(PY) -m pytest $(PARALLEL) -m "not (slow or browser or grading or hosts or minimum)" --ignore tests/gpu $(ARGS)
+	@$(PY) -m pytest $(PARALLEL) -m "not (slow or browser or grading or hosts)" --ignore tests/gpu $(ARGS)
 
-test-all: test-slow test-gpu test-browser test-grading test-hosts test-minimum soak ## run everything that make test leaves out
+test-all: test-slow test-gpu test-browser test-grading test-hosts soak ## run everything that make test leaves out
 
 test-slow: $(VENV)/.dev ## run the tests marked slow
 	@$(PY) -m pytest $(PARALLEL) $(call marked,slow) --ignore tests/gpu $(ARGS)
@@ -60,12 +62,6 @@ test-grading: $(VENV)/.dev ## test the grader on submissions for every lesson; n
 
 test-hosts: $(VENV)/.dev ## test torchrun on three hosts; needs Linux, root and ip (Debian: apt install iproute2)
 	@$(PY) -m pytest $(call marked,hosts) -rs tests/trainer/torchrun $(ARGS)
-
-test-minimum: .venv-minimum/.complete ## test the core and two notebooks with Colab's and Kaggle's versions; needs conda
-	@.venv-minimum/bin/python -m pytest $(PARALLEL) -m "minimum or not slow or (sampled and not exhaustive)" \
-	  tests/course/test_hosted_runtime.py tests/core tests/optimizers tests/test_rules.py tests/loops/test_forward_hooks.py \
-	  $(if $(SUBSET),,tests/data tests/test_*.py tests/standalone tests/weights tests/runtime/test_*.py \
-	  tests/runtime/scheduling tests/runtime/comm tests/trainer/test_*.py tests/loops/test_aliases.py) $(ARGS)
 
 soak: $(VENV)/.dev ## run each method and engine with each fault, and check for leaks
 	@$(PY) tests/support/soak.py $(if $(SUBSET),--subset) $(ARGS)
@@ -91,7 +87,7 @@ bench: $(VENV)/.run ## run the benchmarks
 
 clean: ## remove build output and caches, but not .venv
 	rm -rf build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
-	find . -path './$(VENV)*' -prune -o -type d -name __pycache__ -exec rm -rf {} +
+	find . -path ./$(VENV) -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
 # One stamp file per set of packages, written after a complete installation. Each set includes the previous ones.
 $(VENV)/.run: $(METADATA)
@@ -109,11 +105,6 @@ $(VENV)/.dev: $(METADATA)
 $(VENV)/.browser: $(METADATA)
 	$(call install,.[browser])
 	@touch $(VENV)/.run $(VENV)/.lab $(VENV)/.dev $(VENV)/.browser
-
-.venv-minimum/.complete: tests/minimum-environment.yml
-	@rm -rf $(@D)
-	@"$(CONDA)" env create --yes --quiet --prefix ./$(@D) --file $<
-	@touch $@
 
 # pip treats a partially installed package as installed. The file .unfinished marks an interrupted installation, so that
 # the next call recreates the environment.
@@ -158,8 +149,13 @@ endef
 export RELOCATE_COMMANDS
 
 environment:
-	@$(PYTHON) -c "import sys; sys.exit(sys.version_info < (3, 10))" 2>/dev/null \
-	  || { echo "minilayup needs Python 3.10 or newer, and '$(PYTHON)' is not. Select another interpreter: make race PYTHON=python3.12"; exit 1; }
+	@[ "$$($(PYTHON) -c '$(IS_TOO_OLD)' 2>/dev/null)" = False ] \
+	  || { echo "minilayup needs Python 3.15 or later, and '$(PYTHON)' is not. Select another interpreter: make race PYTHON=python3.15"; exit 1; }
 	@$(PYTHON) -c "import venv, ensurepip" 2>/dev/null \
-	  || { echo "'$(PYTHON)' has no venv module. On Debian: apt install python3-venv"; exit 1; }
+	  || { echo "'$(PYTHON)' has no venv module. On Debian or Ubuntu: apt install python3.15-venv"; exit 1; }
 	@$(PYTHON) -m venv --clear $(VENV)
+
+# Replacing the environment would lose the packages that the user has added.
+reject-environment:
+	@echo "minilayup needs Python 3.15 or later, but $(VENV) has $$($(PY) --version). Delete that folder, and run the command again."
+	@exit 1

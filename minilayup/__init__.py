@@ -5,6 +5,15 @@
 >>> print(result.summary())
 """
 
+import sys
+
+# In a clone, pip cannot check this. This file avoids new syntax, so that an older Python gets here.
+if sys.version_info < (3, 15):  # noqa: UP036
+    raise ImportError(
+        f"minilayup needs Python 3.15 or later, but {sys.executable} is Python {sys.version.split()[0]}. "
+        "Create a new environment with Python 3.15, and install minilayup there."
+    )
+
 from . import core, methods, models, rules, tasks, theory
 from ._version import __version__ as __version__
 from .display.table import Table

@@ -13,7 +13,7 @@ import typer.main
 # Tests already use every core, so intra-op threads would only compete. Subprocesses inherit the variable.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-OPT_IN_MARKERS = ("browser", "grading", "hosts", "minimum")
+OPT_IN_MARKERS = ("browser", "grading", "hosts")
 SAMPLE_EVERY = 4
 
 

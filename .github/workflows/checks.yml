@@ -25,7 +25,10 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: make lint test
 
   all:
@@ -33,17 +36,20 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-slow, test-gpu, test-browser, test-grading, test-hosts, test-minimum, soak]
-    runs-on: ubuntu-24.04 # It has g++, Node.js, Chrome, iproute2 and Miniconda, which 26.04 lacks.
+        target: [test-slow, test-gpu, test-browser, test-grading, test-hosts, soak]
+    runs-on: ubuntu-24.04 # It has g++, Chrome and iproute2.
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - if: matrix.target == 'test-grading'
         run: sudo apt-get update && sudo apt-get install -y bubblewrap && sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      # Network namespaces need root. On these runners, $CONDA is a folder, but the Makefile expects the executable.
+      # Network namespaces need root.
       - run: >-
           ${{ matrix.target == 'test-hosts' && 'sudo' || '' }}
-          make ${{ matrix.target }} PYTHON="$(command -v python)" CONDA="$CONDA/bin/conda"
+          make ${{ matrix.target }} PYTHON="$(command -v python)"

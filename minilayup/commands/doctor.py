@@ -29,9 +29,8 @@ from ..runtime.gpu.simulated import is_simulated
 from ..trainer.config.devices import describe_cpu_build, gpus
 
 # Version requirements from pyproject.toml. tests/commands/test_doctor.py checks that they match.
-OLDEST_TORCH = "2.10"
-OLDEST_LAB = {"jupyterlab": "4", "ipywidgets": "7.7"}
-BROKEN_IPYKERNEL = ("7.0.0", "7.0.1")
+OLDEST_TORCH = "2.16"
+OLDEST_LAB = {"jupyterlab": "4.7.1", "ipywidgets": "8.1.9", "ipykernel": "7.4"}
 
 LOW_MEMORY = 2 * 2**30  # Bytes.
 GPU_ADVICE = (
@@ -88,10 +87,10 @@ def report(findings: Sequence[Finding]) -> str:
 
 
 def check_python() -> Finding:
-    """Check the Python version and whether the GIL is enabled."""
+    """Report the Python version, which ``import minilayup`` has checked, and whether the GIL is enabled."""
     version = f"Python {platform.python_version()}"
-    # Checked after importing torch, because an import can enable the GIL. Before 3.13 it is always enabled.
-    if not getattr(sys, "_is_gil_enabled", lambda: True)():
+    # Checked after importing torch, because an import can enable the GIL.
+    if not sys._is_gil_enabled():
         text = f"{version}, free-threaded, and the GIL is disabled."
         advice = "The lessons' timings were measured with the GIL; small models may gain more from threads here."
         return Finding("Python", "note", text, advice)
@@ -136,7 +135,7 @@ def check_pytorch() -> Finding:
     """Check that the installed PyTorch version is supported."""
     text = f"PyTorch {torch.__version__}, {pluralize(torch.get_num_threads(), 'intra-op thread')}."
     if Version(torch.__version__).release < Version(OLDEST_TORCH).release:  # A nightly build counts as its release.
-        return Finding("PyTorch", "problem", text, f"minilayup is tested with {OLDEST_TORCH} and newer. Upgrade torch.")
+        return Finding("PyTorch", "problem", text, f"minilayup needs {OLDEST_TORCH} or later. Upgrade torch.")
 
     advice = "Each training thread uses one intra-op thread. The setting is restored after training."
     return Finding("PyTorch", "ok", text, advice)
@@ -218,14 +217,9 @@ def check_data() -> Finding:
 
 def check_notebooks() -> Finding:
     """Check that the installed Jupyter packages support the notebooks and their interactive figures."""
-    is_hosted = bool(read_variables("COLAB_RELEASE_TAG", "KAGGLE_KERNEL_RUN_TYPE"))
-    if is_hosted:
-        advice = "Keep its Jupyter packages as they are. Each notebook's first cell installs what the figures need."
-        return Finding("notebooks", "ok", "A Colab or Kaggle runtime.", advice)
-
     installed: dict[str, str] = {}
     missing: list[str] = []
-    for name in (*OLDEST_LAB, "ipykernel"):
+    for name in OLDEST_LAB:
         try:
             installed[name] = importlib.metadata.version(name)
         except importlib.metadata.PackageNotFoundError:
@@ -235,13 +229,10 @@ def check_notebooks() -> Finding:
         return Finding("notebooks", "note", f"Not installed: {', '.join(missing)}.", advice)
 
     text = ", ".join(f"{name} {version}" for name, version in installed.items()) + "."
-    if installed["ipykernel"] in BROKEN_IPYKERNEL:
-        advice = "This ipykernel version drops output from threads, which freezes live figures. Upgrade ipykernel."
-        return Finding("notebooks", "problem", text, advice)
-
     outdated = [name for name, oldest in OLDEST_LAB.items() if Version(installed[name]) < Version(oldest)]
     if outdated:
-        return Finding("notebooks", "problem", text, f"Upgrade {' and '.join(outdated)} to display the figures.")
+        advice = f"The notebooks need later versions. Run `pip install --upgrade {' '.join(outdated)}`."
+        return Finding("notebooks", "problem", text, advice)
 
     if hasattr(os, "geteuid") and os.geteuid() == 0:
         advice = "You are running as root. Start JupyterLab with `minilayup lab --allow-root`."

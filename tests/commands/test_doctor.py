@@ -7,6 +7,7 @@ import os
 import shutil
 import sys
 import sysconfig
+import tomllib
 import types
 import warnings
 from pathlib import Path
@@ -17,11 +18,6 @@ from packaging.requirements import Requirement
 
 from minilayup.commands import doctor
 from minilayup.errors import ArgumentError
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:  # pytest depends on tomli on these versions.
-    import tomli as tomllib
 from minilayup.host import limits
 
 ROOT = Path(__file__).parents[2]
@@ -148,16 +144,14 @@ def test_cgroup_limit_caps_memory(machine: pytest.MonkeyPatch) -> None:
 
 
 def test_gil_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: True, raising=False)
+    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: True)
     monkeypatch.setattr(sysconfig, "get_config_var", {"Py_GIL_DISABLED": 0}.get)
-    assert "with the GIL" in doctor.check_python().text
-    monkeypatch.delattr(sys, "_is_gil_enabled")  # Python 3.12 and older
     assert "with the GIL" in doctor.check_python().text
 
 
 def test_free_threaded_build_reports_gil_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sysconfig, "get_config_var", {"Py_GIL_DISABLED": 1}.get)
-    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
+    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False)
     finding = doctor.check_python()
     assert finding.state == "note"
     assert finding.text.endswith("free-threaded, and the GIL is disabled.")
@@ -169,7 +163,7 @@ def test_free_threaded_build_reports_gil_state(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize(
-    ("version", "state"), [("2.13.0", "ok"), ("2.14.1+cu130", "ok"), ("3.0.0a0", "ok"), ("2.9.1", "problem")]
+    ("version", "state"), [("2.16.0", "ok"), ("2.16.1+cu130", "ok"), ("3.0.0a0", "ok"), ("2.15.0", "problem")]
 )
 def test_old_pytorch_is_a_problem(monkeypatch: pytest.MonkeyPatch, version: str, state: str) -> None:
     monkeypatch.setattr(torch, "__version__", version)
@@ -230,10 +224,10 @@ def test_dataset_load_failure_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_supported_jupyter_is_ok_with_a_note_for_root(monkeypatch: pytest.MonkeyPatch) -> None:
-    mock_packages(monkeypatch, jupyterlab="4.4.0", ipywidgets="8.1.7", ipykernel="6.29.5")
+    mock_packages(monkeypatch, jupyterlab="4.7.1", ipywidgets="8.1.10", ipykernel="7.4.0")
     monkeypatch.setattr(os, "geteuid", lambda: 1000, raising=False)
     finding = doctor.check_notebooks()
-    assert (finding.state, finding.text) == ("ok", "jupyterlab 4.4.0, ipywidgets 8.1.7, ipykernel 6.29.5.")
+    assert (finding.state, finding.text) == ("ok", "jupyterlab 4.7.1, ipywidgets 8.1.10, ipykernel 7.4.0.")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     finding = doctor.check_notebooks()
     assert finding.state == "note"
@@ -248,26 +242,14 @@ def test_missing_jupyter_suggests_pip_install(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_unsupported_jupyter_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
-    mock_packages(monkeypatch, jupyterlab="4.4.0", ipywidgets="8.1.7", ipykernel="7.0.1")
+    mock_packages(monkeypatch, jupyterlab="4.7.1", ipywidgets="8.1.9", ipykernel="7.0.1")
     finding = doctor.check_notebooks()
     assert finding.state == "problem"
-    assert "Upgrade ipykernel" in finding.what_follows
-    mock_packages(monkeypatch, jupyterlab="3.6.1", ipywidgets="7.6.5", ipykernel="6.29.5")
+    assert "`pip install --upgrade ipykernel`" in finding.what_follows
+    mock_packages(monkeypatch, jupyterlab="4.6.0", ipywidgets="7.7.1", ipykernel="7.4.0")
     finding = doctor.check_notebooks()
     assert finding.state == "problem"
-    assert "Upgrade jupyterlab and ipywidgets" in finding.what_follows
-
-
-def test_oldest_widgets_are_supported(monkeypatch: pytest.MonkeyPatch) -> None:
-    mock_packages(monkeypatch, jupyterlab="4.0.0", ipywidgets="7.7.1", ipykernel="6.17.1")
-    assert doctor.check_notebooks().state != "problem"
-
-
-@pytest.mark.parametrize("variable", ["COLAB_RELEASE_TAG", "KAGGLE_KERNEL_RUN_TYPE"])
-def test_hosted_runtime_needs_no_jupyterlab(monkeypatch: pytest.MonkeyPatch, variable: str) -> None:
-    mock_packages(monkeypatch, ipywidgets="7.7.1", ipykernel="6.17.1")
-    monkeypatch.setenv(variable, "set")
-    assert doctor.check_notebooks().state == "ok"
+    assert "`pip install --upgrade jupyterlab ipywidgets`" in finding.what_follows
 
 
 def test_mps_advice_states_its_limits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -301,5 +283,3 @@ def test_version_requirements_match_pyproject() -> None:
     assert bounds["torch"] == Requirement(f"torch>={doctor.OLDEST_TORCH}").specifier
     for name, oldest in doctor.OLDEST_LAB.items():
         assert bounds[name] == Requirement(f"{name}>={oldest}").specifier
-    excluded = ",".join(f"!={version}" for version in doctor.BROKEN_IPYKERNEL)
-    assert bounds["ipykernel"] == Requirement(f"ipykernel{excluded}").specifier

@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -17,11 +18,6 @@ from minilayup import ArgumentError
 from minilayup.cli import app
 from minilayup.course import bundled
 from minilayup.course import open as open_lesson
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:  # pytest depends on tomli before Python 3.11.
-    import tomli as tomllib
 
 ROOT = Path(__file__).parents[2]
 LESSONS = ROOT / "notebooks"

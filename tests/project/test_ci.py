@@ -31,7 +31,6 @@ def test_weekly_workflow_runs_every_suite_in_full():
     job = yaml.safe_load((ROOT / ".github/workflows/checks.yml").read_text("utf-8"))["jobs"]["all"]
     assert job["strategy"]["matrix"]["target"] == SUITES
     assert "SUBSET" not in str(job)
-    assert job["runs-on"] == "ubuntu-24.04"  # Newer images lack the conda that test-minimum needs.
 
 
 @pytest.mark.skipif(os.name != "posix", reason="Needs bash.")
@@ -40,7 +39,7 @@ def test_failed_stage_fails_the_run_but_hides_no_later_stage(failing, tmp_path):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     commands = tmp_path / ".venv" / "bin"
     commands.mkdir(parents=True)
-    for name, script in {"make": FAKE_MAKE, "apt-get": "#!/bin/sh", "python": "#!/bin/sh"}.items():
+    for name, script in {"make": FAKE_MAKE, **dict.fromkeys(["apt-get", "node", "python"], "#!/bin/sh")}.items():
         (commands / name).write_text(script)
         (commands / name).chmod(0o755)
     (commands / "python3").symlink_to(sys.executable)

@@ -1,28 +1,21 @@
-"""environment.yml and pyproject.toml require the same packages, and the installed versions satisfy both."""
+"""All files require the same Python, and the installed packages satisfy pyproject.toml."""
 
-from __future__ import annotations
-
+import ast
 import importlib.metadata
-import platform
+import re
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
-import yaml  # type: ignore[import-untyped]
+import yaml
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:  # pytest brings tomli there
-    import tomli as tomllib
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 CONDA = yaml.safe_load((ROOT / "environment.yml").read_text(encoding="utf-8"))
-
-CONDA_NAMES = {"torch": "pytorch", "matplotlib": "matplotlib-base"}  # where conda-forge's name differs
-CONDA_ONLY = {"python", "pip"}
+PYTHON = PROJECT["requires-python"].removeprefix(">=")
 
 
 def bounds(lines: list[str]) -> dict[str, SpecifierSet]:
@@ -34,7 +27,6 @@ def bounds(lines: list[str]) -> dict[str, SpecifierSet]:
 RUN = bounds(PROJECT["dependencies"])
 LAB = bounds(PROJECT["optional-dependencies"]["notebook"] + PROJECT["optional-dependencies"]["lab"])
 DEV = bounds(PROJECT["optional-dependencies"]["dev"])
-IN_CONDA = bounds([line for line in CONDA["dependencies"] if isinstance(line, str)])
 
 
 def test_wheel_includes_every_subpackage() -> None:
@@ -48,21 +40,35 @@ def test_conda_forge_is_the_only_channel() -> None:
     assert CONDA["channels"] == ["conda-forge"]
 
 
-def test_conda_requirements_match_pyproject() -> None:
-    wanted = {CONDA_NAMES.get(name, name): versions for name, versions in (RUN | LAB).items()}
-    assert {name: versions for name, versions in IN_CONDA.items() if name not in CONDA_ONLY} == wanted
+def test_conda_installs_python_and_pip_installs_the_rest() -> None:
+    assert CONDA["dependencies"] == [f"python ={PYTHON}", "pip", {"pip": ["-e .[lab]"]}]
 
 
-def test_conda_requires_the_same_python() -> None:
-    assert IN_CONDA["python"] == SpecifierSet(PROJECT["requires-python"])
+@pytest.mark.parametrize(
+    "file",
+    [
+        ".ci/run",
+        ".github/workflows/checks.yml",
+        ".github/workflows/pages.yml",
+        "Makefile",
+        "README.md",
+        "docs/teaching.md",
+        "minilayup/__init__.py",
+        "minilayup/course/grading/instructions.py",
+        "minilayup/course/grading/otter.py",
+        "minilayup/course/hosted.py",
+    ],
+)
+def test_file_names_only_the_required_python(file: str) -> None:
+    minors = re.findall(r"(?<![\d.])3(?:\.|, )(1\d)\b", (ROOT / file).read_text(encoding="utf-8"))
+    assert {f"3.{minor}" for minor in minors} == {PYTHON}
 
 
-def test_pip_installs_minilayup_itself_and_nothing_else() -> None:
-    assert [line for line in CONDA["dependencies"] if not isinstance(line, str)] == [{"pip": ["-e ."]}]
-
-
-def test_this_python_is_new_enough() -> None:
-    assert platform.python_version() in SpecifierSet(PROJECT["requires-python"], prereleases=True)
+def test_import_on_an_older_python_names_the_required_one(monkeypatch) -> None:
+    code = ast.parse((ROOT / "minilayup/__init__.py").read_bytes(), feature_version=(3, 8))
+    with monkeypatch.context() as patch, pytest.raises(ImportError, match=f"needs Python {PYTHON} or later"):
+        patch.setattr(sys, "version_info", (3, 14, 8))
+        exec(compile(code, "__init__.py", "exec"), {})
 
 
 @pytest.mark.parametrize("name", [*RUN, *LAB, *DEV])
@@ -74,6 +80,3 @@ def test_installed_version_satisfies_the_bounds(name: str) -> None:
             raise
         pytest.skip(f"{name} is not installed: it belongs to an extra")
     assert (RUN | LAB | DEV)[name].contains(installed, prereleases=True)
-    conda_name = CONDA_NAMES.get(name, name)
-    if conda_name in IN_CONDA:
-        assert IN_CONDA[conda_name].contains(installed, prereleases=True)

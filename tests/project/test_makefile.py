@@ -1,6 +1,7 @@
-"""The Makefile repairs the environment of a clone that was moved or copied."""
+"""The Makefile repairs the environment of a clone that was moved or copied, and rejects an older Python."""
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -8,7 +9,14 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.skipif(os.name != "posix" or not shutil.which("make"), reason="Needs make and a POSIX shell.")
+
 ROOT = Path(__file__).parents[2]
+OLD_PYTHON = f"""#!/bin/sh
+[ "$1" != --version ] || exec echo Python 3.14.8
+[ "$1" != -I ] || shift
+exec {shlex.quote(sys.executable)} -c "import sys; sys.version_info = (3, 14, 8); $2"
+"""
 
 
 def run(folder, *command):
@@ -16,12 +24,35 @@ def run(folder, *command):
     return subprocess.check_output(command, cwd=folder, env=environment, text=True)
 
 
-@pytest.mark.skipif(os.name != "posix" or not shutil.which("make"), reason="Needs make and a POSIX shell.")
-def test_moved_clone_installs_again_and_keeps_its_commands(tmp_path):
+@pytest.fixture
+def clone(tmp_path):
     clone = tmp_path / "clone"
     (clone / "minilayup").mkdir(parents=True)
     for name in ("Makefile", "pyproject.toml", "minilayup/__init__.py", "minilayup/_version.py"):
         shutil.copy2(ROOT / name, clone / name)
+    return clone
+
+
+@pytest.mark.parametrize(
+    ("python", "arguments", "message"),
+    [("old", ["PYTHON=./old"], "'./old' is not"), (".venv/bin/python", [], ".venv has Python 3.14.8. Delete")],
+)
+def test_older_python_is_rejected_before_anything_changes(clone, python, arguments, message):
+    (clone / ".venv/bin").mkdir(parents=True)
+    (clone / python).write_text(OLD_PYTHON)
+    (clone / python).chmod(0o755)
+    if not arguments:
+        (clone / ".venv/.run").touch()  # The installation is complete.
+    files = set(clone.rglob("*"))
+
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        run(clone, "make", "race", *arguments)
+    assert "needs Python 3.15 or later" in failure.value.output
+    assert message in failure.value.output
+    assert set(clone.rglob("*")) == files
+
+
+def test_moved_clone_installs_again_and_keeps_its_commands(clone, tmp_path):
     run(clone, sys.executable, "-m", "venv", "--without-pip", ".venv")
     (next(clone.glob(".venv/lib/*/site-packages")) / "editable.pth").write_text(str(clone))
     (clone / ".venv/bin/torchrun").write_text(f"#!{clone}/.venv/bin/python\nimport sys; print(sys.prefix)")
