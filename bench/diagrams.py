@@ -1,4 +1,4 @@
-"""Draw the lessons' static figures into notebooks/figures/, each as an SVG and as a PNG for Colab.
+"""Draw the lessons' static figures into notebooks/figures/.
 
 Also draw the accuracy curves on CIFAR-10, which only the manual shows.
 """
@@ -10,7 +10,6 @@ from pathlib import Path
 import matplotlib
 import numpy as np
 from comparisons_page import RECIPES, group_final_runs
-from figures import hash_svg
 from matplotlib.figure import Figure
 from matplotlib.patches import Circle, FancyBboxPatch
 
@@ -194,10 +193,7 @@ def main() -> None:
     diagrams["cifar10"] = draw_cifar10
     with matplotlib.rc_context({"font.size": 9.5, "svg.hashsalt": "minilayup"}):
         for name, draw in diagrams.items():
-            figure = draw()
-            save_svg(figure, FOLDER / f"{name}.svg")
-            metadata = {"Software": None, "source": hash_svg(FOLDER / f"{name}.svg")}
-            figure.savefig(FOLDER / f"{name}.png", facecolor="white", dpi=96, metadata=metadata)
+            save_svg(draw(), FOLDER / f"{name}.svg")
         save_svg(draw_cifar10_curves(), CURVES)
 
 

@@ -1,7 +1,7 @@
 """Regenerate each lesson's preview image, and write its alt text, stored numbers and outputs into the notebook.
 
 Run ``make figures`` to update notebooks/figures/ and notebooks/*.ipynb, including their install cells. Browser figures
-require Node.js, and the PNG copies for Colab require Chromium.
+require Node.js, and the PNG copies for PDF exports require Chromium.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from quoted_numbers import refresh
 
 from minilayup.course.figures import LIVING
 from minilayup.course.figures.browser import PREVIEW_WIDTH, PREVIEWS
-from minilayup.course.hosted import is_generated, make_install_cell
+from minilayup.course.hosted import is_install_cell, make_install_cell
 from minilayup.course.lesson import LESSONS
 from minilayup.course.notebook import serialize
 from minilayup.course.origin import Origin
@@ -111,7 +111,7 @@ def write_preview(key: str) -> str:
 def write_install_cell(path: Path) -> None:
     """Put the current install cell below a notebook's title."""
     notebook = json.loads(path.read_text("utf-8"))
-    title, *cells = [cell for cell in notebook["cells"] if not is_generated(cell)]
+    title, *cells = [cell for cell in notebook["cells"] if not is_install_cell(cell)]
     notebook["cells"] = [title, make_install_cell(Origin()), *cells]
     path.write_bytes(serialize(notebook))
 

@@ -18,14 +18,11 @@ from ..errors import ArgumentError, choose
 from .common import output_folder, plain_errors
 
 if TYPE_CHECKING:
-    from ..course.origin import Origin
+    pass
 
 Home = Annotated[str, typer.Option(help="URL of the Git repository that students install from and links point to.")]
 Ref = Annotated[str, typer.Option(help="Branch, tag or commit of --home. Default: its default branch.")]
 Wheel = Annotated[str, typer.Option(help="Wheel (file or URL) that students install instead of the repository.")]
-Published = Annotated[
-    str, typer.Option(help="URL of the GitHub folder that you will commit FOLDER to, for the Colab and Kaggle links.")
-]
 
 
 def export(
@@ -55,9 +52,8 @@ def export(
     ] = False,
     ref: Ref = "",
     wheel: Wheel = "",
-    published: Published = "",
 ) -> None:
-    """Create a student handout: instructions and notebooks without solutions, which also run on Colab and Kaggle."""
+    """Create a student handout: instructions and notebooks without solutions."""
     from ..course.grading import handout
     from ..course.grading.otter import write_tests
     from ..course.grading.parameters import read_parameters
@@ -66,7 +62,7 @@ def export(
 
     lessons = lessons or []
     with plain_errors():
-        origin = Origin(home, ref=ref, wheel=wheel, published=published)
+        origin = Origin(home, ref=ref, wheel=wheel)
         if otter and origin.needs_upload:
             raise ArgumentError("--otter installs minilayup on another machine. Pass --wheel a URL instead of a file.")
         if key and roster is None:
@@ -105,7 +101,6 @@ def export(
             f"\nStudents need the repository URL to install minilayup. Replace {URL_PLACEHOLDER} in {files} "
             "(for GitHub, with https://github.com/YOU/minilayup/archive/HEAD.zip), or export again with --home."
         )
-    _explain_links(origin, is_original=not (parameters or roster))
 
 
 def numbers(
@@ -155,7 +150,6 @@ def site(
     ] = False,
     ref: Ref = "",
     wheel: Wheel = "",
-    published: Published = "",
 ) -> None:
     """Build the lessons as an interactive static website that needs only a browser."""
     from ..course.origin import Origin
@@ -165,24 +159,11 @@ def site(
         typer.echo(f"Running {file.name}")
 
     with plain_errors():
-        origin = Origin(home, ref=ref, wheel=wheel, published=published)
+        origin = Origin(home, ref=ref, wheel=wheel)
         pages = build(folder, notebooks, home=origin, begins=on_run if run else None)
     typer.echo(f"Wrote {len(pages)} pages. Open {pages[0]} in a browser.")
-    _explain_links(origin, is_original=notebooks is None)
-
-
-def _explain_links(origin: Origin, is_original: bool) -> None:
-    """Tell the instructor how students will get the notebooks onto Colab and Kaggle."""
     if not origin.location:
-        text = "pass --home or --wheel, so that the notebooks know where to install minilayup from."
-    elif origin.published:
-        text = "the links work once you have pushed the output folder to the address in --published."
-    elif origin.find_notebook("", is_original):
-        text = "the links open the repository's notebooks, which ask for its URL. Use --published to link these copies."
-    else:
-        uploads = "each notebook and the wheel" if origin.needs_upload else "each notebook"
-        text = f"students upload {uploads}, because direct links need a copy on GitHub (see --published)."
-    typer.echo(f"\nColab and Kaggle: {text}")
+        typer.echo("To offer the notebooks for download, pass --home or --wheel, from which they install minilayup.")
 
 
 def grade(

@@ -29,7 +29,6 @@ class Origin:
         home: The URL of the Git repository.
         ref: A branch, tag or commit of the repository. Defaults to its default branch.
         wheel: The path or URL of a wheel to install instead of the repository.
-        published: The URL of the GitHub folder to which the handout or site will be committed.
 
     Attributes:
         files: The files to distribute with the notebooks, by name. This is the wheel, if it was given as a path.
@@ -39,26 +38,21 @@ class Origin:
         ArgumentError: If an argument is malformed or may contain credentials.
     """
 
-    def __init__(self, home: str = "", ref: str = "", wheel: str | Path = "", published: str = "") -> None:
+    def __init__(self, home: str = "", ref: str = "", wheel: str | Path = "") -> None:
         if ref and not home:
             raise ArgumentError(f"ref={ref!r} needs a repository. Pass its URL with --home.")
         if ref and not REF.fullmatch(ref):
             raise ArgumentError(f"ref={ref!r} is not a branch, tag or commit. Pass a name such as main or v1.0.")
-        if published and not (home or wheel):
-            raise ArgumentError("--published needs something for the notebooks to install. Pass --home or --wheel.")
 
         self.home = _parse_repository(home) if home else ""
         self.ref = quote(ref) or "HEAD"
-        self.published = _parse_github_folder(published) if published else ""
-        self.has_wheel = bool(wheel)
         self.files: dict[str, bytes] = {}
 
         if "://" in str(wheel):
             self.location = _parse_wheel_url(str(wheel))
         elif wheel:
-            name = Path(wheel).name
-            self.files[name] = _read_wheel(Path(wheel))
-            self.location = f"{self.published.replace('/blob/', '/raw/', 1)}/{name}" if published else name
+            self.location = Path(wheel).name
+            self.files[self.location] = _read_wheel(Path(wheel))
         elif self.home.startswith(GITHUB):
             self.location = f"{self.home}/archive/{self.ref}.zip"  # An archive installs without Git.
         elif home:
@@ -87,19 +81,6 @@ class Origin:
         if not self.website or path.startswith(("..", "/")):
             return None
         return f"{self.website}/blob/{self.ref}/{quote(path)}"
-
-    def find_notebook(self, name: str, is_original: bool) -> str | None:
-        """Return the GitHub URL from which Colab and Kaggle can open a notebook, or None if it must be uploaded.
-
-        Args:
-            name: The notebook's file name.
-            is_original: Whether the repository's notebook of that name has the same text and exercises.
-        """
-        if self.published:
-            return f"{self.published}/{quote(name)}"
-        if is_original and self.home.startswith(GITHUB) and not self.has_wheel:
-            return self.find_page(f"notebooks/{name}")
-        return None
 
 
 def to_origin(home: str | Origin) -> Origin:
@@ -140,17 +121,6 @@ def _parse_repository(text: str) -> str:
     if url.removeprefix(GITHUB).count("/") != 1:
         raise ArgumentError(f"home={text!r} is not a repository. Pass {GITHUB}OWNER/NAME, and a branch with --ref.")
     return url.removesuffix(".git")
-
-
-def _parse_github_folder(text: str) -> str:
-    """Return the URL prefix of the files in a GitHub folder."""
-    match = re.fullmatch(rf"({re.escape(GITHUB)}[^/]+/[^/]+)/tree/(.+)", _parse_url("published", text, ["https"]))
-    if match is None:
-        raise ArgumentError(
-            f"published={text!r} is not a folder on GitHub, so Colab cannot open notebooks in it. "
-            f"Pass {GITHUB}OWNER/NAME/tree/BRANCH/FOLDER."
-        )
-    return f"{match[1]}/blob/{match[2]}"
 
 
 def _parse_wheel_url(text: str) -> str:

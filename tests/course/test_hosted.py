@@ -1,6 +1,8 @@
-"""Tests of the install cell, images and links that handouts and sites provide for Colab and Kaggle."""
+"""Tests of the install cell, images and links that handouts and sites provide for a hosted JupyterLab."""
 
+import ast
 import hashlib
+import importlib.metadata
 import importlib.util
 import json
 import re
@@ -24,7 +26,6 @@ from tests.course.site.test_builder import write_notebook
 
 NOTEBOOKS = Path(__file__).parents[2] / "notebooks"
 WHEEL = "minilayup-0.1.0-py3-none-any.whl"
-COLAB = "https://colab.research.google.com/github/somebody/minilayup/blob"
 OTHER = "https://git.example.org"
 
 
@@ -40,14 +41,13 @@ def install(origin, answer=None, spec=None, returncode=0):
     requirements = []
 
     def run(command, **options):
-        assert Path(command[command.index("--constraint") + 1]).read_text() == "torch==2.10.0"
+        assert command[-2] == f"torch=={importlib.metadata.version('torch')}"  # pip must not replace it.
         requirements.append(command[-1])
         return SimpleNamespace(returncode=returncode, stdout="", stderr="pip's explanation")
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "minilayup", sys.modules["minilayup"])
         patch.setattr(importlib.util, "find_spec", lambda name: spec)
-        patch.setattr(subprocess, "check_output", lambda command: b"torch==2.10.0")
         patch.setattr(subprocess, "run", run)
         exec(source(make_install_cell(origin)), {"input": lambda prompt: answer})
     return requirements
@@ -83,8 +83,16 @@ def test_cell_installs_only_missing_package(capsys):
     assert install(Origin(HOME), spec=SimpleNamespace(origin=None))  # A folder named minilayup.
 
 
+@pytest.mark.parametrize("spec", [None, SimpleNamespace(origin="an earlier release")])
+def test_cell_rejects_an_older_python(spec, monkeypatch):
+    ast.parse(source(make_install_cell(Origin())), feature_version=(3, 8))
+    with monkeypatch.context() as patch, pytest.raises(AssertionError, match=r"needs Python 3\.15 or later"):
+        patch.setattr(sys, "version_info", (3, 13, 9))
+        install(Origin(HOME), spec=spec, returncode=1)
+
+
 def test_cell_reports_pip_failure():
-    with pytest.raises(RuntimeError, match=r"pip's explanation.*Check the URL.*turn on Internet"):
+    with pytest.raises(RuntimeError, match=r"pip's explanation.*Check the URL.*upgrade torch"):
         install(Origin(HOME), returncode=1)
 
 
@@ -101,10 +109,6 @@ def test_cell_finds_or_requests_wheel(wheel, tmp_path, monkeypatch):
     (folder / WHEEL).unlink()
     with pytest.raises(FileNotFoundError, match="next to this notebook"):
         install(origin)
-    colab = SimpleNamespace(upload=(folder / WHEEL).touch, enable_custom_widget_manager=lambda: None)
-    for name in ("google.colab", "google.colab.files", "google.colab.output"):
-        monkeypatch.setitem(sys.modules, name, colab)
-    assert install(origin) == expected
 
 
 @pytest.mark.parametrize("command", ["export", "site"])
@@ -123,8 +127,6 @@ def test_cell_finds_or_requests_wheel(wheel, tmp_path, monkeypatch):
         (["--home", HOME, "--ref", "a b"], "not a branch"),
         (["--wheel", WHEEL], "not a readable"),
         (["--wheel", f"{OTHER}/course.whl"], "not the name"),
-        (["--published", f"{HOME}/tree/main"], "--home or --wheel"),
-        (["--home", HOME, "--published", f"{OTHER}/a"], "not a folder on GitHub"),
     ],
 )
 def test_bad_origin_is_rejected_before_writing(command, arguments, message, tmp_path, monkeypatch):
@@ -140,7 +142,7 @@ def test_repository_has_current_install_cells_and_previews():
     """Run ``make figures`` if this test fails."""
     for path in NOTEBOOKS.glob("*.ipynb"):
         assert json.loads(path.read_text("utf-8"))["cells"][1] == make_install_cell(Origin()), path
-    for svg in NOTEBOOKS.glob("figures/*.svg"):
+    for svg in NOTEBOOKS.glob("figures/[0-9]*.svg"):
         with Image.open(svg.with_suffix(".png")) as image:
             assert image.info["source"] == hashlib.sha256(svg.read_text("utf-8").encode()).hexdigest(), svg
 
@@ -149,32 +151,11 @@ def test_exported_notebook_is_self_contained(tmp_path):
     nbformat = pytest.importorskip("nbformat")
     file, *_ = export(tmp_path, ["04", "05"], home=Origin(HOME, ref="v1"))
     nbformat.validate(document := json.loads(file.read_text("utf-8")))
-    assert document["metadata"]["accelerator"] == "GPU"
     cells = {id: source(cell) for id, cell in read_cells(tmp_path).items()}
-    assert list(cells)[:4] == ["title", "open-in", "install", "setup-text"]
-    assert "](data:image/png;base64,iVBOR" in cells["title"]
-    assert f"({COLAB}/v1/notebooks/04_hogwild.ipynb)" in cells["open-in"]
-    assert f"kaggle.com/kernels/welcome?src={HOME}/blob/v1/notebooks/04_hogwild.ipynb)" in cells["open-in"]
-    assert f"`{HOME}/archive/v1.zip`" in cells["open-in"]
-    assert f"({COLAB}/v1/notebooks/05_layerwise_updates.ipynb)" in cells["next"]
-
-
-def test_links_never_open_a_notebook_with_other_parameters(tmp_path):
-    (tmp_path / "class.txt").write_text("Anna Berg\n")
-    export(tmp_path / "all", ["04", "05"], {"04.1": {"lr": 0.04}}, home=HOME)
-    run_command("export", tmp_path / "each", "04", "--home", HOME, "--roster", tmp_path / "class.txt", "--key", "k")
-    for folder in ("all", "each/Anna Berg"):
-        for file in (tmp_path / folder).iterdir():
-            assert COLAB not in file.read_text("utf-8")
-            assert "Upload notebook" in file.read_text("utf-8")
-
-
-def test_published_handout_links_to_itself(wheel, tmp_path):
-    result = run_command("export", tmp_path / "out", "04", "--wheel", wheel, "--published", f"{HOME}/tree/main/out")
-    assert "once you have pushed" in result.output
-    cells = read_cells(tmp_path / "out")
-    assert f"({COLAB}/main/out/04_hogwild.ipynb)" in source(cells["open-in"])
-    assert f'"{HOME}/raw/main/out/{WHEEL}"' in source(cells["install"])
+    assert list(cells)[:3] == ["title", "install", "setup-text"]
+    assert "](data:image/svg+xml;base64," in cells["title"]
+    assert f'"{HOME}/archive/v1.zip"' in cells["install"]
+    assert "](05_layerwise_updates.ipynb)" in cells["next"]
 
 
 def test_site_offers_notebooks_and_replaces_only_its_own(wheel, tmp_path):
@@ -189,9 +170,8 @@ def test_site_offers_notebooks_and_replaces_only_its_own(wheel, tmp_path):
     page = build(site, own, Origin(HOME, wheel=wheel))[1].read_text("utf-8")
     assert re.findall(r'href="([^"]*)" download', page) == ["a%20b.ipynb", WHEEL]
     assert "importlib" not in page
-    assert COLAB not in page
     assert (site / WHEEL).read_bytes() == wheel.read_bytes()
-    title, _, installer, code = json.loads((site / "a b.ipynb").read_text("utf-8"))["cells"]
+    title, installer, code = json.loads((site / "a b.ipynb").read_text("utf-8"))["cells"]
     assert source(title).count("data:image/png") == 2
     assert WHEEL in source(installer)
     assert code["outputs"] == []

@@ -1,13 +1,9 @@
-"""Exported notebooks in an imitation of Colab: PyTorch and Jupyter are preinstalled, and minilayup is not.
-
-Run this file with the interpreter that has the lowest supported versions. pip needs its index to build minilayup.
-"""
+"""Exported notebooks on an imitation of a hosted JupyterLab: every package is preinstalled, except minilayup."""
 
 import json
 import os
 import shutil
 import subprocess
-import sys
 import sysconfig
 import venv
 from pathlib import Path
@@ -20,17 +16,9 @@ from minilayup.course.origin import Origin
 nbclient = pytest.importorskip("nbclient")
 nbformat = pytest.importorskip("nbformat")
 
-pytestmark = [pytest.mark.minimum, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-COLAB_OUTPUT = """
-is_enabled = False
-
-def enable_custom_widget_manager():
-    global is_enabled
-    is_enabled = True
-"""
-LAUNCH_KERNEL = "import google.colab; from ipykernel.kernelapp import launch_new_instance; launch_new_instance()"
 LIST_PACKAGES = """
 from importlib.metadata import distributions
 for package in distributions():
@@ -39,19 +27,15 @@ for package in distributions():
 CHECK_RUNTIME = """
 import sys, minilayup
 assert minilayup.__file__.startswith(sys.prefix), minilayup.__file__
-assert sys.modules["google.colab.output"].is_enabled
 """
 CHECK_WIDGETS = """
-import warnings
-with warnings.catch_warnings():
-    warnings.filterwarnings("error", message="Passing unrecognized arguments")
-    from ipywidgets import IntSlider
-    lab = figures.TrainingLab(minilayup.Hogwild, lr=0.1, samples=64, workers=IntSlider(2))
-    lab._ipython_display_()
-    assert "accuracy" in lab.runs[0][0]
+from ipywidgets import IntSlider
+lab = figures.TrainingLab(minilayup.Hogwild, lr=0.1, samples=64, workers=IntSlider(2))
+lab._ipython_display_()
+assert "accuracy" in lab.runs[0][0]
 
 from minilayup.course.grading.handout import export
-assert "data:image/png" in export("again", ["00"])[0].read_text("utf-8"), "The wheel lacks the previews."
+assert "data:image/svg" in export("again", ["00"])[0].read_text("utf-8"), "The wheel lacks the previews."
 """
 
 
@@ -72,21 +56,23 @@ def repository(tmp_path):
 @pytest.fixture
 def python(tmp_path, monkeypatch):
     """Create an environment on top of this interpreter's packages, with the kernel "hosted", and return its Python."""
-    if sys.prefix != sys.base_prefix:
-        pytest.skip("A venv cannot inherit packages from another venv. Use the lower-bounds interpreter.")
     folder = tmp_path / "runtime"
-    venv.create(folder, system_site_packages=True, symlinks=os.name != "nt")
+    venv.create(folder, symlinks=os.name != "nt")
     paths = sysconfig.get_paths(vars={"base": folder})
     executable = str(Path(paths["scripts"], "python"))
 
-    colab = Path(paths["purelib"], "google", "colab")
-    colab.mkdir(parents=True)
-    (colab / "__init__.py").write_text("from . import output\n")
-    (colab / "output.py").write_text(COLAB_OUTPUT)
+    preinstalled = tmp_path / "preinstalled"
+    preinstalled.mkdir()
+    for path in Path(sysconfig.get_path("purelib")).iterdir():
+        if "minilayup" not in path.name:
+            (preinstalled / path.name).symlink_to(path)
+    Path(paths["purelib"], "preinstalled.pth").write_text(str(preinstalled), encoding="utf-8")
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_NO_BUILD_ISOLATION", "0")  # This value turns it off, so that pip needs no index.
 
     kernel = tmp_path / "kernels" / "hosted"
     kernel.mkdir(parents=True)
-    command = [executable, "-c", LAUNCH_KERNEL, "-f", "{connection_file}"]
+    command = [executable, "-m", "ipykernel_launcher", "-f", "{connection_file}"]
     (kernel / "kernel.json").write_text(json.dumps({"argv": command, "display_name": "Hosted", "language": "python"}))
     monkeypatch.setenv("JUPYTER_PATH", str(tmp_path))
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path / "ipython"))
@@ -113,8 +99,6 @@ def run_alone(file, folder, *checks):
 
 def test_lone_notebooks_install_and_run_without_replacing_packages(python, repository, tmp_path):
     before = list_packages(python)
-    if any(package.startswith("minilayup ") for package in before):
-        pytest.skip("minilayup is installed. Use the lower-bounds interpreter.")
     origin = Origin(repository, ref="term/1")
     lesson, experiment, _ = export(tmp_path / "handout", ["00", "quick_gpu_experiment"], home=origin)
 
@@ -122,8 +106,5 @@ def test_lone_notebooks_install_and_run_without_replacing_packages(python, repos
     assert run_alone(experiment, tmp_path / "second", CHECK_RUNTIME) == ""
 
     after = list_packages(python)
-    added = {package.split()[0] for package in after - before}
     assert before <= after
-    assert "minilayup" in added
-    assert not added & {package.split()[0] for package in before}, "A new version shadows a preinstalled one."
-    assert "jupyterlab" not in added
+    assert [package.split()[0] for package in after - before] == ["minilayup"]

@@ -58,7 +58,7 @@ def diagnose(out: Path, *, only: str | None, timeout: float) -> Report:
         typer.echo(f"To report a problem or share the results, attach {out}")
 
     if report.outcomes["devices"].status == "skipped":
-        raise ArgumentError("--gpu found no GPU to test. On Colab or Kaggle, select a GPU in the notebook's settings.")
+        raise ArgumentError("--gpu found no GPU to test. Run `minilayup doctor` to see what PyTorch finds.")
     return report
 
 

@@ -10,7 +10,7 @@ from .browser import to_function_body
 # - A click disables the button at once, because the kernel would queue further clicks. The kernel enables it again.
 #   A disabled button loses the focus, which the notebook's shortcuts need, so the figure takes it.
 # - The description becomes an ARIA live region. The element must outlive its text, or screen readers stay silent.
-# Every figure brings its own copy, because Colab displays each cell's output in a separate iframe.
+# Every figure brings its own copy, because the reader may clear any other cell's output.
 PAGE_SCRIPT = f"(() => {{{to_function_body('shortcuts')}}})().shareKeys();"
 PAGE_SCRIPT += """
 if (!window.minilayupNames) {

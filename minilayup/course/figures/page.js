@@ -9,7 +9,7 @@ const NARROW = 640; // Below this width in pixels, the wide layout's text would 
 
 const STYLE = `
 .minilayup-living { max-width: 820px; font: 14px/1.45 system-ui, sans-serif;
-  color: var(--jp-content-font-color1, var(--vscode-editor-foreground, var(--colab-primary-text-color, CanvasText))); }
+  color: var(--jp-content-font-color1, var(--vscode-editor-foreground, CanvasText)); }
 .minilayup-living form { display: flex; flex-wrap: wrap; gap: 4px 22px; align-items: center; margin: 4px 0; }
 .minilayup-living .top { display: grid; grid-template-columns: minmax(0, 1fr); }
 .minilayup-living .top > * { grid-area: 1 / 1; align-content: start; } /* Stacked to avoid layout shifts. */
@@ -168,7 +168,7 @@ export function show(figure, root, { state = "", data = null } = {}) {
     change({});
   };
 
-  // Enter also clicks this button. A sandboxed iframe may block the "submit" event.
+  // Enter also clicks this button.
   find(".bet button").addEventListener("click", (event) => {
     event.preventDefault();
     view.bet = view.guess;

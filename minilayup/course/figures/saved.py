@@ -11,7 +11,6 @@ from __future__ import annotations
 import atexit
 import base64
 import html
-import sys
 from typing import Any, NamedTuple
 
 from matplotlib.figure import Figure as Canvas
@@ -58,15 +57,13 @@ class SavedDisplay:
     """The outputs of a widget and its snapshot. Creating an instance displays them in the current cell.
 
     Args:
-        widget: An ipywidgets 7 or 8 widget.
+        widget: An ipywidgets widget.
         script: JavaScript to run next to the widget. It runs again after each `update`.
     """
 
     def __init__(self, widget: Any, script: str) -> None:
         from IPython.display import display
 
-        if colab := sys.modules.get("google.colab.output"):
-            colab.enable_custom_widget_manager()  # The one that these widgets have been tried with.
         self._name = f"minilayup-widget-{widget.model_id}"
         self._script = f"<script>{{\n{script}\n}}</script>"
         widget.add_class(self._name)

@@ -61,7 +61,7 @@ def export(
     Raises:
         ArgumentError: If one of the files already exists, since it may contain a student's work.
     """
-    files = _collect_files(lessons, numbers or {}, to_origin(home), start, is_original=not numbers)
+    files = _collect_files(lessons, numbers or {}, to_origin(home), start)
     return write_new_files(Path(folder), files)
 
 
@@ -76,10 +76,8 @@ def export_each(
         raise ArgumentError(
             "The key is empty. Pass a secret with --key or MINILAYUP_KEY, and keep it until grading is complete."
         )
-    if home.published:
-        raise ArgumentError("--published links to one public handout, but --roster writes one per student. Remove one.")
 
-    shared = _collect_files(lessons, {}, home, start, is_original=False)
+    shared = _collect_files(lessons, {}, home, start)
     included = _list_notebooks(lessons)
     folder_names = make_folder_names(students)
 
@@ -91,9 +89,7 @@ def export_each(
             if lesson in LESSONS and (parameters := derive_parameters(key, student.seed, lesson)):
                 variant = repr(parameters)
                 if variant not in variants:
-                    variants[variant] = _prepare_notebook(
-                        lesson, parameters, included, home, is_original=False, is_individual=True
-                    )
+                    variants[variant] = _prepare_notebook(lesson, parameters, included, home, is_individual=True)
                 files[f"{name}/{file.name}"] = variants[variant]
 
     write_new_files(folder, files)
@@ -117,17 +113,15 @@ def write_new_files(folder: Path, files: Files) -> list[Path]:
     return paths
 
 
-def _collect_files(
-    lessons: Sequence[str], numbers: Numbers, origin: Origin, start: Path | None, is_original: bool
-) -> Files:
+def _collect_files(lessons: Sequence[str], numbers: Numbers, origin: Origin, start: Path | None) -> Files:
     """Build all files of one handout in memory."""
     included = _list_notebooks(lessons)
     files = {
-        file.name: _prepare_notebook(lesson, numbers, included, origin, is_original)
+        file.name: _prepare_notebook(lesson, numbers, included, origin)
         for lesson, file in included.items()
     }
 
-    instructions = format_instructions(origin, list(files), is_original) if start is None else read_text(start)
+    instructions = format_instructions(origin) if start is None else read_text(start)
     files["START.md"] = instructions.encode()
     if PROJECT in lessons:
         files |= {file: (shipped_notebooks() / file).read_bytes() for file in list_project_files()}
@@ -146,15 +140,14 @@ def _prepare_notebook(
     numbers: Numbers,
     included: dict[str, Path],
     origin: Origin,
-    is_original: bool,
-    is_individual: bool = False,
+    is_individual: bool = False
 ) -> bytes:
-    """Return a lesson's notebook as students receive it. See `make_standalone` for ``is_original``."""
+    """Return a lesson's notebook as students receive it."""
     file = included[lesson]
     document = json.loads(file.read_text("utf-8"))
     if lesson in LESSONS:
         _prepare_exercises(document, lesson, numbers, origin)
-    make_standalone(document, file, origin, [path.name for path in included.values()], is_original)
+    make_standalone(document, file, origin, [path.name for path in included.values()])
     if is_individual:
         document["metadata"][SEED_VERSION_KEY] = SEED_VERSION
     return serialize(document)

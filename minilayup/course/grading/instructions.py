@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from ..hosted import format_open_links
 from ..origin import Origin
 from .notebook import MAX_NOTEBOOK_BYTES
 from .sandbox import DEFAULT_LIMITS
@@ -16,14 +13,15 @@ TEMPLATE = """# Start here
 
 ## Install
 
-To run the notebooks in a browser instead, skip to "Colab and Kaggle".
+To run the notebooks in a browser instead, skip to "A hosted JupyterLab".
 
-You need Python 3.10 or newer. Open a terminal in this folder and run these commands, one at a time.
+You need [Python 3.15](https://www.python.org/downloads/). Open a terminal in this folder and run these commands, one
+at a time.
 
 On Windows:
 
 ```
-py -m venv env
+py -3.15 -m venv env
 env\\Scripts\\python -m pip install torch torchvision --index-url {index}
 env\\Scripts\\python -m pip install "{requirement}"
 ```
@@ -31,7 +29,7 @@ env\\Scripts\\python -m pip install "{requirement}"
 On macOS and Linux:
 
 ```
-python3 -m venv env
+python3.15 -m venv env
 env/bin/python -m pip install torch torchvision --index-url {index}
 env/bin/python -m pip install "{requirement}"
 ```
@@ -40,7 +38,7 @@ Installation takes a few minutes, and also serves for later handouts. If one of 
 its setup cell says how to upgrade. You do not need a GPU.
 
 On Windows, lesson 02 and the project cannot start their processes. Use [WSL](https://learn.microsoft.com/windows/wsl/install)
-with the commands for Linux, or do lesson 02 on Colab.
+with the commands for Linux.
 
 For the programming project, if this folder has it, run `source env/bin/activate` in each new terminal. Then continue
 with `project/README.md`, which also says what to submit. **The rest of this page applies only to notebooks.**
@@ -52,12 +50,11 @@ with `project/README.md`, which also says what to submit. **The rest of this pag
 
 JupyterLab opens in your browser. Open a notebook on the left and run its cells from top to bottom with Shift+Enter.
 
-## Colab and Kaggle
+## A hosted JupyterLab
 
-Each notebook also runs by itself on these services. Its first cell installs minilayup. On Kaggle, first turn on
-*Internet* in the notebook's settings. To submit your work, download the `.ipynb` file from the *File* menu.
-
-{links}
+Each notebook also runs by itself on a server, such as your university's JupyterHub, if its kernel has Python 3.15.
+Upload the notebook and, if this folder has one, the `.whl` file. The notebook's first cell installs minilayup. To submit
+your work, download the `.ipynb` file from the *File* menu.
 
 ## Grading
 
@@ -65,7 +62,7 @@ Each notebook also runs by itself on these services. Its first cell installs min
 * Assign your answer to the `answer_…` variable, and do not rename it.
 * The next cell checks your answer. "✔ Passed." means that it earns the point.
 * Import only the standard library, numpy, scipy, matplotlib, torch and what the lesson itself imports, unless your
-  instructor allows more. Colab and Anaconda have other packages, such as pandas, which the grader may lack.
+  instructor allows more. Servers and Anaconda have other packages, such as pandas, which the grader may lack.
 * The grader runs your notebook without a network or a GPU, and with only the files that you submit.
 * By default, it allows {limits.seconds:g} seconds per cell, {limits.memory:g} GB of memory and a notebook of {size} MB.
   Keep long experiments out of the cells with your answers. If a package or a limit may have cost you a point, your
@@ -80,21 +77,11 @@ Each notebook also runs by itself on these services. Its first cell installs min
 """
 
 
-def format_instructions(origin: Origin, notebooks: Sequence[str], is_original: bool) -> str:
-    """Return the text of START.md.
-
-    Args:
-        origin: Where minilayup is installed from.
-        notebooks: File names of the handout's notebooks.
-        is_original: Whether they have the same exercises as the repository's.
-    """
-    links = [f"* `{name}`: {format_open_links(name, origin, is_original)}" for name in notebooks]
-    if origin.needs_upload:
-        links.append(f"\nAlso upload `{origin.location}`: on Colab when the first cell asks, on Kaggle as an input.")
+def format_instructions(origin: Origin) -> str:
+    """Return the text of START.md for a handout that installs minilayup from ``origin``."""
     return TEMPLATE.format(
         index=CPU_TORCH_INDEX,
         requirement=origin.format_requirement("lab"),
-        links="\n".join(links),
         limits=DEFAULT_LIMITS,
         size=MAX_NOTEBOOK_BYTES // 10**6,
     )

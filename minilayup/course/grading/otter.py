@@ -1,4 +1,4 @@
-"""Export of Otter-Grader files: one test per graded exercise and the pip requirements."""
+"""Export of Otter-Grader files: one test per graded exercise, and the environment to run them in."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from .handout import EXPERIMENT, PROJECT, Files, write_new_files
 from .instructions import CPU_TORCH_INDEX
 from .parameters import select_parameters
 from .records import list_graded_exercises
+
+ENVIRONMENT = "dependencies:\n  - python=3.15\n"  # Otter would build its image with an older Python.
 
 DOCTEST = """\
 >>> import contextlib, io
@@ -32,6 +34,7 @@ def write_tests(folder: Path, lessons: Sequence[str], numbers: Numbers, home: Or
     files: Files = {}
     for lesson in graded:
         files[f"{lesson}/requirements.txt"] = requirements.encode()
+        files[f"{lesson}/environment.yml"] = ENVIRONMENT.encode()
         overrides = select_parameters(numbers, lesson)
         for id in list_graded_exercises(lesson):
             name = id.replace(".", "_")

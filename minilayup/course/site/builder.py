@@ -23,7 +23,7 @@ from ...errors import ArgumentError
 from .. import figures
 from ..bundled import find_original, locate, shipped_notebooks
 from ..figures import LayUpTimeline, Living
-from ..hosted import IMAGE_TYPES, is_generated
+from ..hosted import IMAGE_TYPES, is_install_cell
 from ..notebook import HARDWARE_PREFIX, WIDGET_ID, source
 from ..origin import Origin, to_origin
 from ..writing import explain_write_errors, write_file
@@ -86,7 +86,7 @@ def build(
         folder: The output folder. A previous site in it is replaced, and files added to that site are kept.
         notebooks: The folder of notebooks to publish. Defaults to the course notebooks.
         home: The repository URL or `Origin` to install from and link to. Without it, the site offers no notebooks for
-            Colab and Kaggle, and links to files outside the site become plain text.
+            download, and links to files outside the site become plain text.
         begins: Called with each notebook's path before it runs. If None, pages show the stored outputs.
 
     Raises:
@@ -94,7 +94,6 @@ def build(
             Nothing is written in these cases.
     """
     origin = to_origin(home)
-    is_original = notebooks is None
     notebooks = notebooks or shipped_notebooks()
     files = sorted(notebooks.glob("*.ipynb"))
     if not files:
@@ -109,7 +108,7 @@ def build(
     for file, lesson in zip(files, lessons):
         lesson.description = questions.get(file.name, lesson.description)
         if origin.location:
-            lesson.links = render_links(file.name, origin, is_original)
+            lesson.links = render_links(file.name, origin)
 
     has_glossary = any(f'"{GLOSSARY_PAGE}' in lesson.body for lesson in lessons)
     pages = {"index.html": render_index(lessons, origin.website, has_glossary)}
@@ -125,7 +124,7 @@ def build(
 
     contents = {name: text.encode() for name, text in pages.items()}
     if origin.location:
-        contents |= prepare_downloads(files, origin, is_original)
+        contents |= prepare_downloads(files, origin)
 
     with explain_write_errors(folder):
         contents |= {name: file.read_bytes() for name, file in assets.items()}
@@ -176,7 +175,7 @@ def _convert_notebook(file: Path, origin: Origin, on_run: Callable[[Path], None]
     try:
         document = json.loads(file.read_bytes())
         # Emptied instead of removed, so that error messages count cells as the notebook does.
-        raw_cells = [{**cell, "source": ""} if is_generated(cell) else cell for cell in document["cells"]]
+        raw_cells = [{**cell, "source": ""} if is_install_cell(cell) else cell for cell in document["cells"]]
         cells = [_Cell(cell["cell_type"], source(cell), str(cell.get("id", ""))) for cell in raw_cells]
         outputs = [list(cell.get("outputs", [])) for cell in raw_cells]
         if not all(isinstance(part.get("metadata", {}), dict) for part in (document, *raw_cells)):

@@ -68,8 +68,8 @@ costs.</p>
 SHOWCASE_STATE = "LayUpTimeline slow=4"  # The lesson asks for a prediction about another slowdown.
 
 GLOSSARY_NOTICE = f'<p>The <a href="{GLOSSARY_PAGE}">glossary</a> defines the terms of the course.</p>\n'
-HOSTED_NOTICE = """<p>To work in a browser instead, use the Colab and Kaggle links at the top of each lesson. The first
-cell installs minilayup. On Kaggle, turn on <em>Internet</em> in the notebook’s settings before you run it.</p>
+HOSTED_NOTICE = """<p>To work on a hosted JupyterLab instead, download a notebook from the top of its lesson, and upload it
+there. Its first cell installs minilayup, which needs Python 3.15.</p>
 """
 
 

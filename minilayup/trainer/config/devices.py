@@ -190,10 +190,6 @@ def _make_device_error(name: Any, error: Exception) -> ArgumentError:
     advice = describe_cpu_build() if str(name).startswith("cuda") else ""
     if "no kernel image" in reason:  # https://github.com/pytorch/pytorch/issues/190385
         reason = "this build of PyTorch has no kernels for it"
-        advice = (
-            "On Kaggle, select the accelerator 'GPU T4 x2' instead of the P100. Elsewhere, a GPU older than Turing "
-            f'needs the last CUDA 12.6 build: run `{UNINSTALL}`, then `pip install "torch==2.14.*" '
-            f'"torchvision==0.29.*" --index-url {WHEELS}/cu126`, and restart Python.'
-        )
+        advice = "PyTorch's builds for this Python need a GPU from Turing (GTX 16 series, T4) on. Select another GPU."
     fix = f"{advice} Or use 'cpu'." if advice else "Use 'cpu' instead."
     return ArgumentError(f"devices: {name!r} cannot be used on this machine ({reason}). {fix}")

@@ -81,7 +81,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def course(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Build the course's site with the links to Colab and Kaggle, which push the figures down."""
+    """Build the course's site with its download links, which push the figures down."""
     folder = tmp_path_factory.mktemp("course")
     build(folder, home="https://github.com/example/minilayup")
     return folder

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from types import SimpleNamespace
 from xml.etree import ElementTree
 
@@ -91,15 +90,6 @@ def test_training_lab_diverges_with_staleness_and_recovers_with_a_lower_rate(out
     button.click()
     assert [points[-1].score > 0.65 for label, points in lab.runs if "diverged" not in label] == [True, True]
     assert all(label in lab._plot.value for label, _ in lab.runs)
-
-
-@pytest.mark.slow
-def test_widget_enables_the_widget_manager_of_colab_before_it_is_displayed(outputs, monkeypatch):
-    displayed = []
-    colab = SimpleNamespace(enable_custom_widget_manager=lambda: displayed.append(len(outputs)))
-    monkeypatch.setitem(sys.modules, "google.colab.output", colab)
-    create_lab(outputs, 64)
-    assert displayed == [0]
 
 
 @pytest.mark.slow

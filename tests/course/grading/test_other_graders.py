@@ -8,9 +8,11 @@ from __future__ import annotations
 import csv
 import json
 import os
+import re
 import site
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -124,6 +126,8 @@ def test_otter_awards_expected_points(run_grader, tmp_path):
     export(tmp_path / "handout", ["04"], NUMBERS)
     (tests,) = write_tests(tmp_path / "otter", ["04"], NUMBERS, Origin())
     run_grader(tests, "otter", "generate")
+    environment = zipfile.Path(tests / "autograder.zip", "environment.yml").read_text("utf-8")
+    assert re.findall(r"\bpython=\S+", environment) == ["python=3.15"]
     for student, (answers, points) in make_students().items():
         notebook = tmp_path / student / NOTEBOOK
         write_submission(tmp_path / "handout" / NOTEBOOK, notebook, answers)

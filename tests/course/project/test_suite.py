@@ -172,7 +172,8 @@ def run_autograder(folder):
     """Run the manual's script for Gradescope, and return its results."""
     (folder / "results").mkdir()
     script = re.search(r"# run_autograder\n(.*?)```", (ROOT / "docs" / "teaching.md").read_text("utf-8"), re.DOTALL)[1]
-    script = script.replace("/autograder", shlex.quote(str(folder))).replace("python3", shlex.quote(sys.executable))
+    script = script.replace("/autograder", shlex.quote(str(folder)))
+    script = script.replace("/opt/env/bin/python", shlex.quote(sys.executable))
     subprocess.run(["bash", "-c", script], check=True)
     return json.loads((folder / "results" / "results.json").read_text())
 

@@ -53,7 +53,7 @@ def test_gpu_without_kernels_is_rejected_and_not_listed(monkeypatch):
 
     monkeypatch.setattr(torch, "ones", fake_ones)
     with pytest.raises(
-        ArgumentError, match=r"'cuda:1' cannot be used .*no kernels.*T4 x2.*uninstall.*torchvision==.*whl/cu126.*'cpu'"
+        ArgumentError, match=r"'cuda:1' cannot be used .*no kernels.*Turing.*another GPU.*'cpu'"
     ):
         check_devices(["cuda:1"], virtual=False)
 
