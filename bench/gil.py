@@ -1,4 +1,4 @@
-"""Measure the thread methods with and without the GIL, for lesson 03: ``python3.14t bench/gil.py``.
+"""Measure the thread methods with and without the GIL, for lesson 03: ``python3.15t bench/gil.py``.
 
 Writes data/results/gil.json in about five minutes. Needs a free-threaded Python and two idle cores.
 
@@ -83,7 +83,7 @@ def measure(model: str, interpreters: list[ProcessPoolExecutor]) -> dict[str, ob
 
 if __name__ == "__main__":
     if not sysconfig.get_config_var("Py_GIL_DISABLED"):
-        sys.exit("This Python cannot disable the GIL. Run the script with a free-threaded build, such as python3.14t.")
+        sys.exit("This Python cannot disable the GIL. Run the script with a free-threaded build, such as python3.15t.")
     results = {"machine": machine_info(), "rounds": ROUNDS, "batch_size": BATCH_SIZE, "batches": BATCHES}
     with start_interpreter(has_gil=True) as first, start_interpreter(has_gil=False) as second:
         results |= {model: measure(model, [first, second]) for model in BATCHES}

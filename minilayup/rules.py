@@ -29,7 +29,6 @@ from .weights.replica import Layer
 __all__ = ["SGD", "AdamW", "Constant", "Cosine", "Rule", "Schedule", "Step", "WarmUp"]
 
 STEP_TABLE_SIZE = 1024  # Step counts that one kernel creates on a GPU, see `_get_device_steps`.
-_SKIPS_16_BITS = torch.__version__ < "2.14"  # The fused SGD kernel of the CPU skips most 16-bit values in 2.10.
 _ONE = torch.ones((), dtype=torch.float32, device="cpu")  # Adding a Python number would create a tensor each time.
 
 
@@ -224,8 +223,7 @@ class SGD(Rule):
         if self.momentum and state[0] is None:
             raise ArgumentError("The momentum was 0 when training began, so it has no buffer. Start it above 0.")
 
-        first = tensors[0]
-        if not _is_fusing(self.fused, first) or (_SKIPS_16_BITS and first.itemsize == 2 and not first.is_cuda):
+        if not _is_fusing(self.fused, tensors[0]):
             return self._apply_each(tensors, grads, state, lr)
 
         # One kernel takes only dense gradients, and either initializes all momentum buffers or none.
@@ -238,7 +236,7 @@ class SGD(Rule):
             if self.momentum:
                 buffers.append(slot.momentum)
 
-        if first.dtype.is_complex:  # Tensor.is_complex() would release the GIL.
+        if tensors[0].dtype.is_complex:  # Tensor.is_complex() would release the GIL.
             tensors, dense, buffers = map(_view_as_real, (tensors, dense, buffers))
         torch._fused_sgd_(
             tensors,

@@ -30,7 +30,7 @@ def preloaded_forkserver(request):
 def cached_cli():
     """Build the command line's parser once. Typer's `CliRunner` would rebuild it for each of a thousand calls."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("typer.testing._get_command", cache(typer.main.get_command), raising=False)
+        patch.setattr("typer.testing._get_command", cache(typer.main.get_command))
         yield
 
 
@@ -55,17 +55,6 @@ def frozen_heap():
     """Exempt existing objects from garbage collection, or the collections in many runs would scan all modules."""
     gc.collect()
     gc.freeze()
-
-
-@pytest.fixture(autouse=True)
-def cleared_dispatch_mode_flags():
-    """Clear the flags that stay set if threads overlap in dispatch modes. With them, PyTorch 2.10 compiles nothing."""
-    from torch.utils import _python_dispatch as dispatch
-
-    dispatch._is_in_torch_dispatch_mode = False
-    dispatch._is_in_non_infra_torch_dispatch_mode = False
-    dispatch._is_in_any_mode_without_ignore_compile_internals = False
-    dispatch.set_is_in_mode_without_ignore_compile_internals(False)
 
 
 @pytest.fixture

@@ -27,8 +27,7 @@ settings = pytest.mark.parametrize(
 def test_matches_torch_with_mixed_dtypes_and_strides(name, options, fused):
     model = make_model()
     model.append(nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last))
-    if not (fused and name == "SGD" and torch.__version__ < "2.14"):  # There, torch.optim skips most 16-bit values.
-        model.extend(nn.Linear(9, 9, dtype=dtype) for dtype in (torch.bfloat16, torch.float16))
+    model.extend(nn.Linear(9, 9, dtype=dtype) for dtype in (torch.bfloat16, torch.float16))
     model.append(nn.Linear(9, 9, dtype=torch.float64))
     actual = train_with_rule(model, getattr(rules, name)(0.1, fused=fused, **options))
     train_plain(model, getattr(torch.optim, name)(model.parameters(), 0.1, fused=fused, **options))

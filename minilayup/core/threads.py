@@ -61,10 +61,10 @@ class ThreadGroup:
             try:
                 if not self.stopped:
                     self._start_together(threads)
-                # Poll our own count: up to Python 3.12, Ctrl-C during join() marks a running thread as finished.
-                while self._alive > 0 or any(thread.is_alive() for thread in threads):
-                    time.sleep(0.005)
-                    self._warn_if_stuck()
+                for thread in threads:
+                    while thread.is_alive():
+                        thread.join(timeout=0.1)
+                        self._warn_if_stuck()
                 break
             except BaseException as error:  # Ctrl-C, or the system's limit on threads.
                 if self._is_stuck:  # Give up. Daemon threads do not keep Python from exiting.

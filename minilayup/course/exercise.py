@@ -10,6 +10,7 @@ from __future__ import annotations
 import inspect
 import math
 import os
+import sys
 import sysconfig
 import threading
 import traceback
@@ -29,7 +30,6 @@ from torch.multiprocessing.spawn import ProcessException
 
 from ..errors import ArgumentError, choose
 from ..methods import Method
-from ..runtime.scheduling.threads import get_thread_frame
 
 # Code in these folders (minilayup, site-packages and the standard library) was not written by the student.
 _FOLDERS = (Path(__file__).parents[1], Path(torch.__file__).parents[1], sysconfig.get_path("stdlib"))
@@ -233,7 +233,7 @@ def locate_line(thread: threading.Thread | None = None, *, ignore: tuple[str, ..
     """
     thread = thread or threading.current_thread()
     # A new thread can reuse the identifier of one that has ended.
-    frame = get_thread_frame(thread.ident or 0) if thread.is_alive() else None
+    frame = sys._current_frames().get(thread.ident or 0) if thread.is_alive() else None
     while frame is not None and frame.f_code.co_filename.startswith(LIBRARY_PATHS + ignore):
         frame = frame.f_back
     return _describe_line(traceback.extract_stack(frame, limit=1)[0], quote) if frame else ""

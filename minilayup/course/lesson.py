@@ -75,7 +75,7 @@ class Lesson:
         from importlib.metadata import version
 
         packages = ("torch", "matplotlib", "ipywidgets", "ipykernel")
-        has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+        has_gil = sys._is_gil_enabled()
         versions = f"minilayup {__version__}, " + ", ".join(f"{name} {version(name)}" for name in packages)
         return "\n".join(
             [

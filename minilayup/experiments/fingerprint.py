@@ -138,7 +138,7 @@ def _get_contents(value: Any) -> Any:
             return _get_function_contents(value)
         case types.CodeType():
             header = (value.co_argcount, value.co_kwonlyargcount, value.co_flags, value.co_varnames, value.co_names)
-            return repr(header), value.co_code, value.co_consts, getattr(value, "co_exceptiontable", None)
+            return repr(header), value.co_code, value.co_consts, value.co_exceptiontable
         case types.ModuleType():
             return _get_version(value.__name__) or {k: v for k, v in vars(value).items() if not k.startswith("__")}
         case types.MethodType():

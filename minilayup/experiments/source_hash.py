@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ast
 import hashlib
-import threading
 from functools import cache
 from pathlib import Path
 
@@ -15,7 +14,6 @@ PACKAGE = Path(__file__).parents[1]
 
 # The folders above `train`, from the lowest to the highest. Code imports nothing from a folder above its own.
 UPPER_FOLDERS = ("experiments", "course", "commands")
-_PARSE_LOCK = threading.Lock()  # In some versions of Python 3.11, concurrent calls of `ast.parse` raise SystemError.
 
 
 def hash_sources(file: Path) -> str:
@@ -39,8 +37,7 @@ def _get_folder(path: Path) -> str:
 @cache
 def _hash_code(path: Path) -> bytes:
     """Hash a file's syntax tree without its docstrings."""
-    with _PARSE_LOCK:
-        tree = ast.parse(path.read_bytes())
+    tree = ast.parse(path.read_bytes())
     pending: list[ast.AST] = [tree]
     while pending:  # Unlike `ast.walk`, this skips expressions, which are most of the tree.
         node = pending.pop()

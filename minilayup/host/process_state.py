@@ -140,7 +140,7 @@ def reset_start_method() -> None:
 def preserve_torch_state(gpus: Sequence[torch.device] = ()) -> Iterator[None]:
     """Restore PyTorch's intra-op thread count and the RNG states of the CPU and of ``gpus`` on exit."""
     num_threads = torch.get_num_threads()
-    forked_rng = torch.random.fork_rng(gpus, device_type=gpus[0].type if gpus else "cuda")  # 2.10 rejects None.
+    forked_rng = torch.random.fork_rng(gpus, device_type=gpus[0].type if gpus else None)
     with RNG_LOCK:
         forked_rng.__enter__()
     try:

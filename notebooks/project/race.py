@@ -212,7 +212,7 @@ def main() -> None:
         store=dist.PrefixStore("group", store),
         rank=rank,
         world_size=world_size,
-        device_id=device if device.type == "cuda" else None,  # From PyTorch 2.15, NCCL ignores the current device.
+        device_id=device if device.type == "cuda" else None,  # NCCL ignores the current device.
     )
 
     train, test = ((images.to(device), labels.to(device)) for images, labels in load_data(args.synthetic))

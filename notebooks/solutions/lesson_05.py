@@ -43,7 +43,6 @@ answer_05_3 = {"offset": 75, "beta": 2}
 # %% 05.4
 # Each parameter's momentum buffer must persist across batches, so it is stored outside the hook. It starts at 0 and
 # equals the gradient after the first step. The hook must return None.
-import torch
 
 
 def with_momentum(model: torch.nn.Module, lr: float, momentum: float) -> None:

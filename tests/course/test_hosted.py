@@ -150,7 +150,7 @@ def test_repository_has_current_install_cells_and_previews():
 def test_exported_notebook_is_self_contained(tmp_path):
     nbformat = pytest.importorskip("nbformat")
     file, *_ = export(tmp_path, ["04", "05"], home=Origin(HOME, ref="v1"))
-    nbformat.validate(document := json.loads(file.read_text("utf-8")))
+    nbformat.validate(json.loads(file.read_text("utf-8")))
     cells = {id: source(cell) for id, cell in read_cells(tmp_path).items()}
     assert list(cells)[:3] == ["title", "install", "setup-text"]
     assert "](data:image/svg+xml;base64," in cells["title"]

@@ -127,17 +127,3 @@ def test_dependencies_cover_every_file_that_a_run_executes(name: str) -> None:
     executed = {path for path in map(Path, filenames) if path.is_relative_to(package)}
     assert Path(getfile(lu.Run)) in executed
     assert executed <= set(source_hash.find_dependencies(Path(getfile(method_class))))
-
-
-def test_sources_are_parsed_by_one_thread_at_a_time(hash_package, monkeypatch) -> None:
-    parse = source_hash.ast.parse
-    is_locked = []
-
-    def parse_and_record(text):
-        is_locked.append(source_hash._PARSE_LOCK.locked())
-        return parse(text)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(source_hash.ast, "parse", parse_and_record)
-        hash_package({})
-    assert set(is_locked) == {True}

@@ -1,4 +1,4 @@
-"""Process groups name their GPU. From PyTorch 2.15, NCCL would otherwise use GPU i on rank i."""
+"""Process groups name their GPU. NCCL would otherwise use GPU i on rank i."""
 
 from dataclasses import replace
 from unittest import mock

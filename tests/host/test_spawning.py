@@ -160,7 +160,7 @@ def loss(model, batch):
     return model(batch).mean()
 
 if __name__ == "__main__":
-    multiprocessing.set_forkserver_preload(["script"])  # What Python 3.14 does by default.
+    multiprocessing.set_forkserver_preload(["script"])  # What Python does by default.
     list(torch.utils.data.DataLoader([0], num_workers=1, multiprocessing_context="forkserver"))
     model = torch.nn.Linear(4, 1)
     model.register_buffer("is_fresh", torch.tensor(False))

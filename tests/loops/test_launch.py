@@ -27,7 +27,7 @@ def test_launch_returns_the_value_of_each_rank():
 def test_ranks_have_independent_rngs_and_can_start_data_loader_workers():
     first, second = lu.launch(loops.use_rngs_and_data_loader, 2)
     assert first["sum"] == second["sum"] == 28
-    # The first method is the platform's default. On Linux before Python 3.14, it is fork, which needs no pickling.
+    # The first method is the platform's default.
     assert first["start_method"] == multiprocessing.get_all_start_methods()[0]
     assert set(first["draws"]).isdisjoint(second["draws"])
 

@@ -2,7 +2,6 @@
 
 import copy
 import ctypes
-import gc
 import json
 import os
 import sys
@@ -103,11 +102,9 @@ def count_per_step(train):
 
         sys.setprofile(profile)
 
-    gc.disable()  # Python 3.11 can crash if it traverses a generator whose thread is inside a profile function.
     threading.setprofile(start_profile)
     train(GPUS)
     threading.setprofile(None)
-    gc.enable()
     steps = [pair for marks in threads for pair in pairwise(marks)]
     return {name: median(end[name] - start[name] for start, end in steps) for name in ("calls", "launches")}
 

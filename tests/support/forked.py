@@ -21,9 +21,7 @@ NOTEBOOK_MODULES = ["ipykernel.kernelapp", "ipywidgets", "matplotlib.backends.ba
 def start_forkserver(modules=()):
     """Start the forkserver, which the library also uses, unless it is running. Preload ``modules`` and `preload`."""
     multiprocessing.forkserver.set_forkserver_preload([*modules, "preload"])
-    # Before Python 3.12.8, the server ignores this process's sys.path and silently skips what it cannot import.
-    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)]))
-    with mock.patch.dict(os.environ, PYTHONPATH=path, MPLBACKEND="agg"):
+    with mock.patch.dict(os.environ, MPLBACKEND="agg"):
         multiprocessing.forkserver.ensure_running()
     multiprocessing.forkserver.set_forkserver_preload(PRELOAD)  # The library would not trust another server.
 

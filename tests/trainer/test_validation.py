@@ -1,7 +1,6 @@
 """Invalid calls fail before any thread starts, with a message that names the argument, its value and the fix."""
 
 import math
-import sys
 import threading
 import warnings
 from collections import OrderedDict
@@ -352,7 +351,6 @@ def test_exception_in_the_loss_propagates_unwrapped() -> None:
         train(make_task(loss=loss))
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="exceptions take notes since Python 3.11")
 def test_exception_in_a_metric_is_annotated_with_batch_shapes() -> None:
     with pytest.raises(IndexError, match="out of bounds") as caught:
         train(make_task(train=(X, Y + 1)))

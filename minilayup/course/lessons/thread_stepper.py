@@ -7,13 +7,13 @@ to the next, so even a data race in the student's code cannot corrupt memory.
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from ...runtime.scheduling.threads import get_thread_frame
 from ..exercise import LIBRARY_PATHS, TIMEOUT_HINT
 from .checking import Problem
 from .thread_monitor import ThreadMonitor, describe_place
@@ -164,5 +164,5 @@ class ThreadStepper(ThreadMonitor):
 
     def _get_progress(self) -> object:
         """Also count a moving thread as progress, so that a long computation is not mistaken for a lock."""
-        own = [get_thread_frame(thread.ident or 0) for thread in self.running]
+        own = [sys._current_frames().get(thread.ident or 0) for thread in self.running]
         return super()._get_progress(), [(frame.f_code, frame.f_lasti) for frame in own if frame]

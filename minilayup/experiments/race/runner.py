@@ -50,7 +50,7 @@ def default_engine(model: str, device: str = "cpu") -> str:
 
     MLPs also use threads on a GPU, on free-threaded Python and on platforms without a fork server (Windows).
     """
-    has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+    has_gil = sys._is_gil_enabled()
     is_gil_bound = "mlp" in model and device == "cpu" and has_gil
     return "processes" if is_gil_bound and "forkserver" in get_all_start_methods() else "threads"
 

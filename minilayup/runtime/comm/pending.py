@@ -172,7 +172,7 @@ def choose_backend(device: torch.device, one_gpu_per_rank: bool) -> str:
 def init_group_on(device: torch.device, backend: str, **options: Any) -> None:
     """Call ``init_process_group`` with a backend from `choose_backend`, and bind NCCL to this rank's ``device``.
 
-    From PyTorch 2.15, NCCL ignores the current device. Without ``device_id``, it derives a GPU from the rank.
+    NCCL ignores the current device. Without ``device_id``, it derives a GPU from the rank.
     """
     dist.init_process_group(backend, device_id=None if backend == "gloo" else device, **options)
 

@@ -7,16 +7,12 @@ Every wait is also a cancellation point: it raises `Stop` once the run is stoppe
 
 from __future__ import annotations
 
-import gc
 import math
-import os
-import sys
 import threading
 import time
 from collections.abc import Callable
 from dataclasses import InitVar, dataclass, field
 from functools import partial
-from types import FrameType
 from typing import Any
 
 import torch
@@ -258,24 +254,14 @@ class Clock(ThreadGroup):
         """Clean up after all threads have ended."""
 
     def _join(self, threads: list[threading.Thread]) -> None:
-        """Wait until all threads have exited, even if a second Ctrl-C arrives before they count as stuck.
-
-        Up to Python 3.12, Ctrl-C during ``Thread.join`` marks a running thread as finished. So first wait for the
-        programs to signal completion, and only then join. A joined thread may still be freeing PyTorch's thread-local
-        state (an exception that propagated through ``backward()``), and the process aborts if the interpreter exits
-        before it is done. Linux lists such threads in /proc.
-        """
-        proc_paths = [f"/proc/self/task/{thread.native_id}" for thread in threads if thread.native_id]
-        while threads or any(map(os.path.exists, proc_paths)):
+        """Wait until all threads have exited, even if a second Ctrl-C arrives before they count as stuck."""
+        while True:
             try:
-                while not self._aborted and not self._done.wait(TICK_SECONDS):
-                    self._warn_if_stuck()
-                if not threads:
-                    time.sleep(0.001)
-                    continue
-                if threads[-1].ident is not None:  # Only a started thread can be joined.
-                    threads[-1].join()
-                threads.pop()
+                for thread in threads:
+                    while thread.is_alive():
+                        thread.join(TICK_SECONDS)
+                        self._warn_if_stuck()
+                return
             except KeyboardInterrupt:
                 if self._is_stuck:
                     return
@@ -320,14 +306,3 @@ class Clock(ThreadGroup):
         for barrier in self._barriers:
             barrier.leave()
         super()._remove_thread()
-
-
-def get_thread_frame(identifier: int) -> FrameType | None:
-    """Return the innermost frame of the thread with this identifier, or None if it has ended."""
-    if not gc.isenabled():
-        return sys._current_frames().get(identifier)
-    gc.disable()  # In Python 3.11, a collection during the call can deadlock the process (python/cpython#106883).
-    try:
-        return sys._current_frames().get(identifier)
-    finally:
-        gc.enable()

@@ -263,9 +263,8 @@ def _trial_call(description: str, batch: Any, device: torch.device) -> Iterator[
         with preserve_global_state([device]):
             yield
     except Exception as error:
-        if hasattr(error, "add_note"):  # Python 3.11 and later.
-            error.add_note(
-                f"Raised before training, while computing {description}. "
-                f"The function was called with (module, batch), where batch is {describe_batch(batch)}."
-            )
+        error.add_note(
+            f"Raised before training, while computing {description}. "
+            f"The function was called with (module, batch), where batch is {describe_batch(batch)}."
+        )
         raise

@@ -47,7 +47,7 @@ ALTERNATIVE = "use engine='threads'"
 class Processes:
     """An engine that runs each worker in its own process, in wall-clock time.
 
-    Workers start again after each checkpoint. In Python 3.14, a ``DataLoader`` with workers starts the fork server,
+    Workers start again after each checkpoint. A ``DataLoader`` with workers starts the fork server,
     which forces the slower "spawn", unless you pass that loader another ``multiprocessing_context``. After the error
     "AF_UNIX path too long", set ``TMPDIR`` to a shorter path.
 

@@ -175,7 +175,6 @@ class WorkerPool:
                 process.kill()
                 process.join()
         # If the fork server has died, a running worker has an exit code too. It exits once its `Process` is freed.
-        # In Python 3.10 and early 3.11, `Process.close` would break a concurrent `start`, which polls all children.
         self._processes.clear()
         for pipe in (*self._pipes.values(), *self._state_pipes.values()):
             pipe.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -12,7 +13,7 @@ from ...runtime.comm.pending import has_backend_for
 from ...runtime.gpu.formats import apply_formats
 from ...runtime.gpu.streams import is_gpu
 from ...runtime.run import Run
-from ...runtime.scheduling.threads import Program, get_thread_frame
+from ...runtime.scheduling.threads import Program
 from ..checks.reassignment import ReassignmentGuard
 
 # A thread whose innermost Python frame is in one of these modules is waiting for a collective.
@@ -73,7 +74,7 @@ class HangDetector:
             del self._threads[index]
 
     def _is_waiting(self, thread: int) -> bool:
-        frame = get_thread_frame(thread)
+        frame = sys._current_frames().get(thread)
         if frame is None or not _get_module(frame).startswith(self._waiting_modules):
             return False
         return not (_get_module(frame).startswith("torch.distributed") and _is_called_by_task(frame))

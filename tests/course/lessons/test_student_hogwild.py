@@ -177,7 +177,7 @@ def test_joining_only_the_thread_with_the_most_batches_fails(joined):
 
 
 def test_reading_the_progress_leaves_no_reference_cycle():
-    """Python 3.14 prints a BufferError if it collects a cycle with the frames of a ``ThreadPool``."""
+    """Python prints a BufferError if it collects a cycle with the frames of a ``ThreadPool``."""
     stepper = ThreadStepper(2, lambda: None)
 
     def poll():

@@ -2,13 +2,13 @@
 
 import ctypes
 import queue
+import sys
 import threading
 from functools import partial
 
 import pytest
 
 from minilayup.course.lessons.thread_monitor import Aborted, ThreadMonitor, describe_place
-from minilayup.runtime.scheduling.threads import get_thread_frame
 
 pytestmark = pytest.mark.usefixtures("no_leaked_threads")
 
@@ -88,7 +88,7 @@ def test_aborting_a_thread_that_waits_for_the_monitors_lock_leaves_it_free(monke
     def delay_abort(identifier):
         """Let the thread reach the lock, which the monitor holds while it aborts the thread."""
         is_locked.append(True)
-        while get_thread_frame(identifier).f_code.co_name == "busy":
+        while sys._current_frames()[identifier].f_code.co_name == "busy":
             pass
         return c_ulong(identifier)
 
