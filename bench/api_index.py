@@ -1,7 +1,5 @@
 """Write docs/api.md from ``__all__`` and the docstrings: ``python bench/api_index.py``."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

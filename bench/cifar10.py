@@ -11,8 +11,6 @@ published accuracies, use a lossless format such as PNG, because JPEG changes th
 share a GPU, ``--gpu`` uses threads, with `SyncSGD` in place of DDP.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable

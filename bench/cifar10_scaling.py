@@ -10,8 +10,6 @@
 Start a command once per core: the copies divide the runs among themselves. Repeat it to continue after an interruption.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product

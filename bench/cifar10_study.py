@@ -8,8 +8,6 @@
 Start a command once per core: the copies divide the runs among themselves. Repeat it to continue after an interruption.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import json

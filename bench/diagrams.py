@@ -3,8 +3,6 @@
 Also draw the accuracy curves on CIFAR-10, which only the manual shows.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import matplotlib

@@ -4,8 +4,6 @@ Run ``make figures`` to update notebooks/figures/ and notebooks/*.ipynb, includi
 require Node.js, and the PNG copies for PDF exports require Chromium.
 """
 
-from __future__ import annotations
-
 import hashlib
 import html
 import json

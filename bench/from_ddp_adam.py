@@ -14,8 +14,6 @@ Fine-tuning needs ``pip install transformers``, and the sentences of SST-2 (Soch
 and ``SST2/dev.tsv`` in the folder ``$MINILAYUP_DATA``. Each line has a sentence, a tab, and 0 or 1.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import product
 from math import log2, sqrt

@@ -6,8 +6,6 @@ Three real ranks train, and the last one sleeps so that it is four times slower.
 ``data/results/cifar10.json``. Repeat the command to continue after an interruption.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

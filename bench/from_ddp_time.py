@@ -6,8 +6,6 @@
 Two ranks need two idle cores. Runs that ``data/results/from_ddp.json`` already contains are skipped.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import product
 

@@ -6,8 +6,6 @@ The same interpreter runs once with ``PYTHON_GIL=1`` and once with ``PYTHON_GIL=
 two take turns in short runs, so that background load affects both. Each PyTorch operator uses one core.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -5,8 +5,6 @@ once, after the clock has stopped. The scripts still clip, and save a checkpoint
 can also run in ``lu.train``, on the virtual clock and without clipping.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

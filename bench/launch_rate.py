@@ -3,8 +3,6 @@
 A batch has two images, so that the host is the limit. Each figure is the median of runs that take turns.
 """
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from statistics import median

@@ -1,7 +1,5 @@
 """Evaluation of browser figures in Node.js, without a browser, for ``make figures`` and the tests."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -5,8 +5,6 @@
 Writes data/results/non_iid.json in about ten minutes on one core. The runs use the virtual clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

@@ -3,8 +3,6 @@
 Viewers such as GitHub's run no scripts and drop style sheets, so outputs become text, plain HTML or PNG.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import html

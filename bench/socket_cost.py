@@ -3,8 +3,6 @@
 Two ranks on this machine send each other ten layers and their replies. They use GPUs if there are some.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from statistics import fmean, median

@@ -10,8 +10,6 @@ differently, so minilayup checks the hash of the arrays instead of the file.
 Source: Fashion-MNIST, Xiao, Rasul and Vollgraf 2017, arXiv 1708.07747, MIT license (see FASHION_MNIST_LICENSE).
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """The ``minilayup`` command-line interface. Most commands are implemented in `minilayup.commands`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

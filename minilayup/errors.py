@@ -1,7 +1,5 @@
 """Exception types and the argument checks that raise them."""
 
-from __future__ import annotations
-
 import difflib
 import inspect
 import math

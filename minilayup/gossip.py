@@ -11,8 +11,6 @@ Rules know nothing about threads, clocks or networks; `minilayup.runtime.comm.tr
 add a rule, subclass `Exchange` and register it in `EXCHANGES`.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Built-in models, small enough to train in a notebook and written out layer by layer."""
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn

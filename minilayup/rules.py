@@ -7,8 +7,6 @@ belongs to the layer. All threads that update one replica therefore share the st
 `Rule` as a frozen dataclass, implement `Rule.begin` and `Rule.apply`, and pass an instance to ``train(rule=...)``.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Learning rate schedules: functions from the number of samples seen to a multiplier of the base learning rate."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

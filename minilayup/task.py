@@ -1,7 +1,5 @@
 """`Task`: a model, its training and test data, and a loss."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import random

@@ -6,8 +6,6 @@ Example::
     custom = Task(lambda: mlp(64), (train_x, train_y), (test_x, test_y), classification_loss)
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable
 from functools import partial, wraps

@@ -14,8 +14,6 @@ LayUp (arXiv 2410.05985), whose text was not available. Lesson 13 derives them. 
 for an invalid argument, and return infinity where no finite value exists or can be guaranteed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ For a custom topology, pass a networkx graph as ``topology=``. To add a named on
 `_build_graph`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Argument checks report the value, the allowed values and the closest valid name."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

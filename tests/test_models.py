@@ -1,7 +1,5 @@
 """Shapes, initialization and causality of the built-in models."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

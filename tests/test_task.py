@@ -1,7 +1,5 @@
 """Construction, validation and copying of a `Task`."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The built-in tasks and their loss and accuracy functions."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import pickle

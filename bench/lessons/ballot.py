@@ -4,8 +4,6 @@ The model learns nothing. It has one vote counter per worker, and each batch add
 worker's own replica. The counters of the averaged model then show how the exchange rule weights each worker's steps.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any

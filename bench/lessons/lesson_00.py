@@ -6,8 +6,6 @@ Writes data/results/lesson00.json.
 ``--quick`` writes a reduced run to the current directory (one seed).
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 from dataclasses import replace

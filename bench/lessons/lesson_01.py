@@ -6,8 +6,6 @@ Writes data/results/lesson01.json.
 ``--quick`` writes a reduced run to the current directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from functools import partial

@@ -6,8 +6,6 @@ Writes data/results/lesson02.json in about five minutes on one core.
 ``--quick`` writes a reduced run to the current directory (one seed, three worker counts).
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from functools import partial

@@ -8,8 +8,6 @@ Writes data/results/lesson05.json in about one minute of CPU time.
 Layers are numbered from the input side.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

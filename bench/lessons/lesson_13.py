@@ -4,8 +4,6 @@ Run ``python bench/lessons/lesson_13.py`` to write data/results/lesson13.json, i
 ``--quick``, it writes shorter runs to the current directory. All runs use the virtual clock.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ Writes data/results/lesson99.json in about four minutes on one core.
 ``--quick`` writes a reduced run to the current directory.
 """
 
-from __future__ import annotations
-
 import csv
 import sys
 from typing import Any

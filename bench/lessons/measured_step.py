@@ -4,8 +4,6 @@ Times come from `minilayup.runtime.costs`. Counting activations is slow, so `min
 counts them in a separate pass.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import time

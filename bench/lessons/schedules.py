@@ -1,7 +1,5 @@
 """Execution schedules for lesson 12's figure: when each pipeline stage computes, and with which weight version."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from minilayup.course.figures.locks import MICRO_BATCHED, MICRO_BATCHES

@@ -1,7 +1,5 @@
 """Utilities that the lesson scripts use to summarize and save their measurements."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Options, error handling and argument parsing that several CLI commands share."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

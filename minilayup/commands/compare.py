@@ -1,7 +1,5 @@
 """The commands ``minilayup compare`` and ``minilayup exchanges``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any

@@ -3,8 +3,6 @@
 Course modules are imported inside each command, so that the other commands do not load them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable

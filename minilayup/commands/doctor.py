@@ -4,8 +4,6 @@ Each check returns a `Finding`. `findings` runs all checks and `report` formats 
 resources available to this process, which can be less than the total in a container or on a shared machine.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import platform

@@ -1,7 +1,5 @@
 """The `minilayup lab` command."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The predefined experiments of ``minilayup compare --preset``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

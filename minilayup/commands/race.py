@@ -1,7 +1,5 @@
 """The command ``minilayup race``: a timed comparison of methods, with a preview and an HTML report."""
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """The commands ``minilayup train`` and ``minilayup resume``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

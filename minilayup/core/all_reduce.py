@@ -1,7 +1,5 @@
 """All-reduce between threads: every worker contributes tensors, waits for the others and receives the means."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import reduce
 

@@ -1,7 +1,5 @@
 """Traversal of batches, which may be tensors or nested tuples, lists and dicts of tensors."""
 
-from __future__ import annotations
-
 import copy
 from collections import UserDict
 from collections.abc import Callable, Mapping

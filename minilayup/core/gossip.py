@@ -8,8 +8,6 @@ of the way, so 0 and 1 would become 1 and 0: a swap. One rule prevents that: **a
 halves the difference to incoming weights.** Two crossed exchanges then move each copy by two quarters, to the mean.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -16,8 +16,6 @@ A thread itself waits for the GPU when it takes a batch, until its own streams a
 https://docs.pytorch.org/docs/stable/notes/cuda.html.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -5,8 +5,6 @@ parameter's ``.grad``. `GradientHooks` counts these calls to find out when a lay
 the pass is done with the layer's weights (unless it also uses them detached), so they can be updated immediately.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 

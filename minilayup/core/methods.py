@@ -7,8 +7,6 @@ To add a method, write such a function and pass it to `train`. Compute with ``vi
 ``run.write`` take the optimizer's place, and change weights only in place, as in ``layer.flat.copy_(mean)``.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from .all_reduce import Bucket

@@ -1,7 +1,5 @@
 """Weight storage. A `Replica` is one copy of a model's weights, divided into layers that are updated in place."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """`train`, which runs a method on threads, and `Run`, the operations that the method calls."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import random

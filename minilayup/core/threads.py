@@ -5,8 +5,6 @@ each must stop by itself. Every wait for another thread's result therefore goes 
 raises `Stop` once any thread has failed. It also notices when no thread is left to end the wait.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import warnings

@@ -5,8 +5,6 @@ other's gradients. So each batch in flight uses one `View`, whose parameters are
 as ``Tensor.view`` returns a new tensor on the same memory.
 """
 
-from __future__ import annotations
-
 import copy
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Access to the notebooks that come with a checkout or an installed package, and to a student's copy of them."""
 
-from __future__ import annotations
-
 import json
 import os
 import posixpath

@@ -1,7 +1,5 @@
 """Static Matplotlib charts that remain visible in saved, exported and untrusted notebooks."""
 
-from __future__ import annotations
-
 import base64
 import html
 import io

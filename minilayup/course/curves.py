@@ -1,7 +1,5 @@
 """Learning curves: how a training function's is measured, and a chart of several."""
 
-from __future__ import annotations
-
 import copy
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -5,8 +5,6 @@ depends on wall-clock time, the number of cores or exact floating-point values. 
 are in ``lessons/lesson_04.py``, and ``lessons/checking.py`` has their building blocks.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 import os

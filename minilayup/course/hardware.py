@@ -1,7 +1,5 @@
 """Short training runs on the learner's machine, each with the virtual clock's prediction for comparison."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

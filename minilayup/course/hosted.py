@@ -1,7 +1,5 @@
 """Preparation of notebooks that run by themselves, as on a hosted JupyterLab: the install cell, images and links."""
 
-from __future__ import annotations
-
 import base64
 import json
 import posixpath

@@ -1,7 +1,5 @@
 """The `Lesson` object, through which a notebook checks answers, shows solutions and loads stored results."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import platform

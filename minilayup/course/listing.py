@@ -1,7 +1,5 @@
 """Listings of the installed source code, with which the lessons walk through `minilayup.core`."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """The results of runs on the learner's machine, and the chart that compares them with the simulator's predictions."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Sequence

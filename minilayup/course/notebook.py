@@ -1,7 +1,5 @@
 """Access to the cells of lesson notebooks."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -3,8 +3,6 @@
 minilayup is not on PyPI, where anyone could register its name. Every pip requirement therefore names a URL or a file.
 """
 
-from __future__ import annotations
-
 import re
 import zipfile
 from collections.abc import Sequence

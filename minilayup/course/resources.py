@@ -1,7 +1,5 @@
 """Helpers shared by lessons and figures: stored results, a small training `Task` and a guard for timing cells."""
 
-from __future__ import annotations
-
 import json
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """A chart of when each worker of a run computed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import groupby, pairwise
 from operator import attrgetter

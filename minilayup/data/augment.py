@@ -4,8 +4,6 @@ An augmentation for `minilayup.Task` is a function ``(batch, seed, index) -> bat
 with the run's seed and the batch index, so a batch is the same whichever worker loads it, and when it is replayed.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Utilities for batches: nested tuples, lists and dicts of tensors whose first dimension indexes the samples."""
 
-from __future__ import annotations
-
 import copy
 from collections import UserDict
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Loaders for the built-in datasets: a bundled Fashion-MNIST subset, three torchvision datasets and two texts."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sysconfig

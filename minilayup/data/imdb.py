@@ -1,7 +1,5 @@
 """The loader for IMDb, the Large Movie Review Dataset (Maas et al. 2011, aclanthology.org/P11-1015)."""
 
-from __future__ import annotations
-
 import re
 import tarfile
 import zlib

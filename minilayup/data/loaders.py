@@ -1,7 +1,5 @@
 """Conversion of a `DataLoader` into a dataset and options. Workers draw batches by index, so they cannot iterate it."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Batch sampling, and IID and non-IID sharding of a dataset across workers."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from numpy.typing import NDArray

@@ -4,8 +4,6 @@ A batch is always identified by its sample indices, so workers can share one cop
 replayed. The built-in datasets are in `minilayup.data.datasets`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Helpers for storing results as JSON, together with the machine that produced them."""
 
-from __future__ import annotations
-
 import json
 import math
 import platform

@@ -1,7 +1,5 @@
 """Matplotlib plots as accessible inline SVG: colors for light and dark themes, real text and a screen reader label."""
 
-from __future__ import annotations
-
 import base64
 import html
 import io

@@ -1,7 +1,5 @@
 """Progress reporting: a transient bar in terminals and notebooks, or occasional log lines elsewhere."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import AbstractContextManager, nullcontext

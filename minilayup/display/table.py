@@ -1,7 +1,5 @@
 """Tables for terminals and notebooks."""
 
-from __future__ import annotations
-
 import html
 import textwrap
 from collections.abc import Sequence

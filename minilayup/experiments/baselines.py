@@ -5,8 +5,6 @@ with the same rates. Besides SGD and PD-ASGD, it includes every method in `minil
 ``workers`` and can run on threads, except the control `BackupSGD`. The capstone lesson draws its claims from it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from inspect import signature

@@ -4,8 +4,6 @@ Just before an update, the batch's gradient is recomputed at the current weights
 layer by layer. `measure_sharpness` estimates the smoothness constant that `theory.bias_bound` needs.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

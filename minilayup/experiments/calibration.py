@@ -1,7 +1,5 @@
 """Calibration of the virtual clock from short real runs, so that its seconds predict this machine's."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Fair comparison of methods on one task, with the same initial weights, sample budget and tuning budget."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing

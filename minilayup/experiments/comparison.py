@@ -1,7 +1,5 @@
 """The result of `minilayup.compare`: the runs of each method, with tables, plots and file export."""
 
-from __future__ import annotations
-
 import csv
 import html
 import math

@@ -3,8 +3,6 @@
 Staleness reduces stability, so this rate summarizes how well a method tolerates stale gradients.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass

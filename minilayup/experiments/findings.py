@@ -4,8 +4,6 @@ A race is a `Sweep` with two conditions: "equal" (no straggler) and "slowed" (on
 never has a straggler, but results.json lists it under both.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from statistics import geometric_mean

@@ -4,8 +4,6 @@ A pickle would not do: it stores an importable function by name only, and contai
 Here, user code is hashed by its bytecode and by everything that it refers to, and installed code by name and version.
 """
 
-from __future__ import annotations
-
 import copyreg
 import dis
 import hashlib

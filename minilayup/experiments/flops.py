@@ -3,8 +3,6 @@
 MFU follows Chowdhery et al. 2022, arXiv 2204.02311, appendix B. Only matrix multiplications and convolutions count.
 """
 
-from __future__ import annotations
-
 import timeit
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 Bytes are counted tensor by tensor, so the numbers are the same on every machine.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable

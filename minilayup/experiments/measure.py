@@ -3,8 +3,6 @@
 For metrics that need the gradients themselves, `instrument` adds a callback to a method.
 """
 
-from __future__ import annotations
-
 import copy
 from bisect import bisect_left
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Release of the memory of finished runs, so that a comparison holds only one model per run."""
 
-from __future__ import annotations
-
 import gc
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The options that `compare` and `sweep` pass on to `train`. Their names and checks come from `train` itself."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence

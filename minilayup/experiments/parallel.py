@@ -1,7 +1,5 @@
 """A process pool with one process per core, for runs on the virtual clock, whose results do not depend on load."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal

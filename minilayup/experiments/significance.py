@@ -1,7 +1,5 @@
 """Significance tests for differences between methods that were trained with the same seeds."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Prediction of step times on a cluster, by training a stand-in for the model on the virtual clock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

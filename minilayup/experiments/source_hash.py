@@ -3,8 +3,6 @@
 The hash covers syntax trees, so editing comments, docstrings or formatting does not invalidate cached runs.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 from functools import cache

@@ -1,7 +1,5 @@
 """A small model that has a real model's layer sizes and times, for predicting its timing on the virtual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 To vary a method's own settings (workers, slack, thread ratio), pass several instances to `minilayup.compare` instead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ the code that the run depends on, and the machine. Finished runs are never repea
 resumes where it stopped.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -5,8 +5,6 @@ in any direction that helps, until it has tried its budget of configurations. Un
 for every method, whatever its number of parameters.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

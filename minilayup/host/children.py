@@ -1,7 +1,5 @@
 """Helpers that keep child processes, the processes that they start, and their files from outliving their parent."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

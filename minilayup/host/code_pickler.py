@@ -1,7 +1,5 @@
 """Pickling of the code inside a model or a loss: local functions, tensor hooks and compiled modules."""
 
-from __future__ import annotations
-
 import inspect
 import io
 import os

@@ -1,7 +1,5 @@
 """The CPU cores and the memory that this process can use, which a container may limit."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

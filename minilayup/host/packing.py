@@ -1,7 +1,5 @@
 """Plain values and tensors as bytes, for messages between processes."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

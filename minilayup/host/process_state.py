@@ -1,7 +1,5 @@
 """Process-wide state that a run depends on: global RNGs, environment variables and the Jupyter kernel."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import random

@@ -8,8 +8,6 @@ Sharing a storage individually moves it into shared memory. A model's weights ar
 reads them, because they may be copy-on-write. Weights that are already in shared memory are not copied.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

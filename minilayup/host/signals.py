@@ -1,7 +1,5 @@
 """Deferral of Ctrl-C and SIGTERM until a checkpoint has been written."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

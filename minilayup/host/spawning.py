@@ -1,7 +1,5 @@
 """Prerequisites for starting worker processes: a supported platform, picklable code and enough shared memory."""
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

@@ -1,7 +1,5 @@
 """PyTorch's process-wide precision, cuDNN and determinism settings, which a new process would otherwise lose."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Any
 

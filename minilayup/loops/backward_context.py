@@ -1,7 +1,5 @@
 """The context that `minilayup.layup` holds with ``update="layer"`` or ``"block"``, as in the paper."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any

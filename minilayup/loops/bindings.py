@@ -1,7 +1,5 @@
 """The bindings between a model's parameters and the tensors that its optimizer updates, which a loop can break."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable
 from typing import Any, NamedTuple

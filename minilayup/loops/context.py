@@ -1,7 +1,5 @@
 """The base class of the context managers for custom training loops, with their step count and state dict."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from contextlib import ExitStack
 from types import TracebackType

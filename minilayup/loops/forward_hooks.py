@@ -1,7 +1,5 @@
 """Callbacks before and after each forward pass of a user's model."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from contextlib import ExitStack

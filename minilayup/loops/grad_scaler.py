@@ -1,7 +1,5 @@
 """Loss scaling with the user's ``torch.amp.GradScaler``, for gradients that the backward pass already applies."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import torch

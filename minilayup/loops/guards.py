@@ -4,8 +4,6 @@ A loop may scale its loss, clip gradients and step optimizers deep inside a fram
 the whole process while any `layerwise` context is open. Calls for other models work as usual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """A single-node alternative to torchrun that can be called from a script or a notebook."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -4,8 +4,6 @@ Inside `layerwise`, ``loss.backward()`` updates each layer as soon as its gradie
 ``optimizer.step()``, which applies only the gradients that are left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache

@@ -3,8 +3,6 @@
 Each process is one rank, and trains its own replica.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Checks for a loop that trains differently inside `minilayup.layerwise` than it does with plain ``torch.optim``."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack

@@ -4,8 +4,6 @@ A *mask* is a weight that the loop has set to ``-inf`` or ``finfo.min``. No merg
 them overflows. The bucket therefore keeps an ordinary value in its place, which the parameter does not adopt.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Backward passes that run through one model in order to train another, as in the generator step of a GAN."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """The communication behind `minilayup.layup`: connecting the ranks, drawing peers and averaging the final replicas."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections import defaultdict

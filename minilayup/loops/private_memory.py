@@ -6,8 +6,6 @@ evaluator or caller stay shared. As an exception, ranks that use the same GPU co
 through CUDA IPC.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import defaultdict
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ Two steps are not shared. Each rank makes its own first step, so that a script c
 its own incomplete last step, because only the loop can show whether DDP would have stepped the optimizer there.
 """
 
-from __future__ import annotations
-
 import copy
 import random
 import threading

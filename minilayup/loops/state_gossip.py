@@ -9,8 +9,6 @@ The state is always averaged in pairs and as float32, whatever the exchange rule
 and end with the mean. That costs bandwidth, and host memory for two copies.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Container
 from typing import Any

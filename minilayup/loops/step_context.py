@@ -1,7 +1,5 @@
 """The context that `minilayup.layup` holds with ``update="step"``, where the loop makes the updates itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any

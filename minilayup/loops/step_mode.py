@@ -32,8 +32,6 @@ the average.
 A step that a ``GradScaler`` skips does not count as a step, unless the optimizer is fused.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

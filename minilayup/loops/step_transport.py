@@ -1,7 +1,5 @@
 """The transport of ``update="step"``, whose layers both the mesh thread and the training thread write under a lock."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The ``torch.optim`` optimizers of a custom training loop, stepped for one layer at a time."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The connection between the `Method` classes and the functions of `minilayup.core.methods` that implement them."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from .. import core

@@ -1,7 +1,5 @@
 """Hogwild!: several threads, one replica, no locks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .. import core

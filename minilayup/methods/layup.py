@@ -1,7 +1,5 @@
 """LayUp: replicas that gossip layer by layer, during the backward pass."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Sequence

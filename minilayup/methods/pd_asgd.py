@@ -1,7 +1,5 @@
 """PD-ASGD: forward and backward passes in separate threads, with layer-wise updates of one shared replica."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .. import core

@@ -4,8 +4,6 @@ Loading instantiates only graphs and the classes in `SERIALIZABLE_CLASSES`, so a
 Class names, field names and the keys used here are part of the checkpoint format.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

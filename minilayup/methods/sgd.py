@@ -1,7 +1,5 @@
 """Sequential stochastic gradient descent with a single worker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .. import core

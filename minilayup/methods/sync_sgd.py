@@ -1,7 +1,5 @@
 """Synchronous data-parallel SGD: N workers compute one large batch, at the pace of the slowest worker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .. import core

@@ -1,7 +1,5 @@
 """Descriptions of ``torch.optim`` optimizers that refer to parameters by name, so that they apply to any replica."""
 
-from __future__ import annotations
-
 import inspect
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Descriptions of hyperparameters without memory addresses, so that ranks can compare them."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import re

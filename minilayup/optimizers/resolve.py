@@ -1,7 +1,5 @@
 """Conversion of the arguments ``rule=``, ``optimizer=``, ``scheduler=`` and ``lr=`` into one `Rule`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from functools import partial

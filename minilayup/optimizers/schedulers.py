@@ -4,8 +4,6 @@ A scheduler can only advance, and it writes into its optimizer. Here it drives a
 step's hyperparameters become a separate `Rule`.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import pickle

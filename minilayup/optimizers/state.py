@@ -1,7 +1,5 @@
 """Storage of ``optimizer.state[parameter]`` in a run's `Memory`, which is checkpointed and shared between processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Each update creates a short-lived optimizer for aliases of the parameters that a
 its ``step()``. Threads therefore share the weights and the state, but never a ``.grad`` or a learning rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from importlib import import_module

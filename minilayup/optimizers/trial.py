@@ -1,7 +1,5 @@
 """Optimizer steps on random tensors, which show what state an optimizer needs and whether it can be split by layer."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The per-layer cost of one batch, in FLOPs, wall-clock seconds or virtual seconds."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A `View` that launches its passes asynchronously on a GPU, ordered as `minilayup.core.gpu` describes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

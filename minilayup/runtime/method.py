@@ -1,7 +1,5 @@
 """The base class of training methods."""
 
-from __future__ import annotations
-
 import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Callable

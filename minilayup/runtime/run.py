@@ -1,7 +1,5 @@
 """`Run`: the interface through which a training method gets replicas and batches, updates layers and communicates."""
 
-from __future__ import annotations
-
 import math
 import random
 import threading

@@ -1,7 +1,5 @@
 """Properties of a model and its loss that decide how workers can share weights and threads."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

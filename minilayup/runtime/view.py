@@ -1,7 +1,5 @@
 """The view of `minilayup.core.view`, with observers, micro-batches, loss scaling and clipping."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext

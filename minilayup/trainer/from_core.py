@@ -1,7 +1,5 @@
 """`FromCore`, which runs a function like `minilayup.core.layup` as a `Method`."""
 
-from __future__ import annotations
-
 import copy
 import re
 import threading

@@ -1,7 +1,5 @@
 """Resuming training from a checkpoint, and reading its result or its weights without training."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The main entry point: `train` validates its arguments, builds a `Plan` and runs it on an engine."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Every function here raises `ArgumentError` for invalid input. The ``resolve_*`` 
 return the value to use. The checks of models, losses and data are in `minilayup.trainer.checks.preflight`.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 import os

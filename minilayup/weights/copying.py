@@ -9,8 +9,6 @@ replicas on any GPU but the current one. On a machine with several GPUs, the mod
 share their frozen weights if less than twice the model's size is free.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import inspect

@@ -1,7 +1,5 @@
 """Keeping the weights of recurrent layers in their memory, which cuDNN would replace."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Loss scaling and gradient clipping, which are applied between the backward pass and the optimizer."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 

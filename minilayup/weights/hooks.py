@@ -1,7 +1,5 @@
 """The gradient hooks of `minilayup.core.hooks`, with tracing, micro-batches and updates of several layers at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

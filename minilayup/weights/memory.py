@@ -5,8 +5,6 @@ of buffers in that order, and processes that set up the same run on the same `Sh
 the same offset. Changing the order of allocations breaks existing checkpoints.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

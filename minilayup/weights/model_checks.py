@@ -1,7 +1,5 @@
 """Checks of a model and its device, which `minilayup.train` and the contexts for custom loops share."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy

@@ -1,7 +1,5 @@
 """Training and evaluation mode. A module may override ``train()``, as to freeze layers, and return nothing from it."""
 
-from __future__ import annotations
-
 from inspect import getfullargspec
 
 from torch import nn

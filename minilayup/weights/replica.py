@@ -1,7 +1,5 @@
 """The layers and replicas of `minilayup.core.replica`, stored in a run's `Memory` and with version counters."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Container, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Snapshots of a run's replicas, and the averaged model computed from a snapshot."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

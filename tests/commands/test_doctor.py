@@ -1,7 +1,5 @@
 """Tests of `minilayup doctor` on mocked hardware and installations."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import shutil

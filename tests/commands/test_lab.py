@@ -1,7 +1,5 @@
 """Tests that `minilayup lab` finds the notebooks in any installation and never overwrites edited ones."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

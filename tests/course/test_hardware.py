@@ -1,7 +1,5 @@
 """Tests for the lessons' real runs, their predictions and their chart. No test depends on how fast a run is."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from types import SimpleNamespace

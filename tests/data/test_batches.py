@@ -1,7 +1,5 @@
 """Splitting and moving nested batches."""
 
-from __future__ import annotations
-
 from collections import namedtuple
 from typing import Any
 

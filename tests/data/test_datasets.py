@@ -1,7 +1,5 @@
 """Contents of the built-in datasets, and errors for missing or corrupt files. Downloads are mocked."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import shutil

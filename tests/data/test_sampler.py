@@ -1,7 +1,5 @@
 """Reproducible batch sampling, and IID and non-IID sharding."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`Rows` loads samples and labels by index from tensors and Datasets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

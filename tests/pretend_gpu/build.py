@@ -3,8 +3,6 @@
 Compiling needs g++ and takes a minute or two. The result is cached per source revision and PyTorch version.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

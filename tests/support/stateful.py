@@ -4,7 +4,7 @@ import logging
 import random
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from dataclasses import asdict, dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from enum import Enum
 from pathlib import Path
 from types import SimpleNamespace
@@ -152,7 +152,7 @@ def teacher_in_a_list(self, mean):
 
 
 def stamps(self, mean):
-    self.log.append((datetime(2020, 1, self.steps, tzinfo=timezone.utc), Path(f"step {self.steps}")))
+    self.log.append((datetime(2020, 1, self.steps, tzinfo=UTC), Path(f"step {self.steps}")))
     self.logger = logging.getLogger("stateful")
     return self.log[-min(2, len(self.log))][0].day / 10
 

@@ -1,7 +1,5 @@
 """Property tests: one worker matches `torch.optim` bitwise on randomly composed models, data and losses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Custom models, data and losses either train as in a plain PyTorch loop or raise a clear error."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

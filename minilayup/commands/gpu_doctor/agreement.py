@@ -5,8 +5,6 @@ rounding can switch a ReLU and with it a whole gradient. Errors are relative to 
 Relative to the tensor itself, a run that trained nothing would pass.
 """
 
-from __future__ import annotations
-
 import math
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The list of GPU checks and what each one needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The options of the `minilayup doctor` command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

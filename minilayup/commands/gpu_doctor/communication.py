@@ -1,7 +1,5 @@
 """Checks that values arrive intact on another GPU or in another process. They use PyTorch alone, without training."""
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The sequence of `minilayup doctor --gpu`. This process never uses a GPU, so that it survives any check."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable
 from contextlib import closing, suppress

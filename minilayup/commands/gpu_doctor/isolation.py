@@ -3,8 +3,6 @@
 Importing PyTorch and initializing CUDA takes many seconds, so the process is replaced only after such a failure.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import signal

@@ -1,7 +1,5 @@
 """What a GPU check returns or raises."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Literal
 

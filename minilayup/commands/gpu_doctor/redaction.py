@@ -1,7 +1,5 @@
 """Removal of personal data and secrets from text that is meant to be published."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import re

@@ -1,7 +1,5 @@
 """The outcomes of `minilayup doctor --gpu`, as terminal output and as a file for a bug report."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """Throughput and peak GPU memory, measured with the plain loop and the ResNet-18 workload of `minilayup bench`."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

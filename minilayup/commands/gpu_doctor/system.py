@@ -1,7 +1,5 @@
 """The description of the drivers and GPUs. These calls can hang or crash too, so they run as checks."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

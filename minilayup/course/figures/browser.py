@@ -6,8 +6,6 @@ preview image. ``living.js`` documents the interface that a figure's module impl
 import and export syntax it may use.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from functools import cache

@@ -1,7 +1,5 @@
 """The figure of lesson 99: a claimed speedup under different conditions."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ..resources import stored

@@ -7,8 +7,6 @@
 Runs use the virtual clock and the methods, conditions and learning rates of `minilayup.experiments.baselines`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

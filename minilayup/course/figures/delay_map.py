@@ -1,7 +1,5 @@
 """The figure of lesson 04: the stability limit of stale gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ...display.table import Table

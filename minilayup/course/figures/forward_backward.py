@@ -3,8 +3,6 @@
 `limits` is a closed form. `virtual_run` simulates PD-ASGD's threads on the virtual clock, without a model.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from functools import lru_cache, partial
 from random import Random

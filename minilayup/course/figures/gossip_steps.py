@@ -1,7 +1,5 @@
 """The speed at which randomized pairwise averaging reaches consensus on a graph, for exercise 08.3."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

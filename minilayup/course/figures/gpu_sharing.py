@@ -1,7 +1,5 @@
 """The figure of lesson 10: workers that share a GPU."""
 
-from __future__ import annotations
-
 from .browser import Living
 
 

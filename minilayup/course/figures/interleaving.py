@@ -1,7 +1,5 @@
 """The figure of lesson 03, and the simulation of two threads that the lesson's exercises are checked against."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from .browser import Living

@@ -1,7 +1,5 @@
 """The script and the styles that make the widgets of a `TrainingLab` accessible."""
 
-from __future__ import annotations
-
 from .browser import to_function_body
 
 # This script runs whenever the page changes and adds what ipywidgets and JupyterLab lack:

@@ -1,7 +1,5 @@
 """The figure of lesson 09: timelines of DDP and LayUp on the same workers and network."""
 
-from __future__ import annotations
-
 from .browser import Living
 
 

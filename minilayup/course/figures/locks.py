@@ -1,7 +1,5 @@
 """The figure of lesson 12: the schedules of a network that is split into stages."""
 
-from __future__ import annotations
-
 from ..resources import stored
 from .browser import Living
 

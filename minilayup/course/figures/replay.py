@@ -1,7 +1,5 @@
 """The animated replay of training runs in the HTML report of ``minilayup race``."""
 
-from __future__ import annotations
-
 from .browser import Living
 
 

@@ -6,8 +6,6 @@ style sheet shows either the working widget or the image. The image also replace
 untrusted notebook gets neither widget nor style sheet.
 """
 
-from __future__ import annotations
-
 import atexit
 import base64
 import html

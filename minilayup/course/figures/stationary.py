@@ -1,7 +1,5 @@
 """The figure of lesson 13: the stationary distribution of SGD with stale gradients."""
 
-from __future__ import annotations
-
 from .browser import Living
 
 

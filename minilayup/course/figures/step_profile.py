@@ -1,7 +1,5 @@
 """The figure of lesson 01: the time and memory of one training step."""
 
-from __future__ import annotations
-
 from ..resources import stored
 from .browser import Living
 

@@ -1,7 +1,5 @@
 """The figure of lesson 11: perplexity against communication volume."""
 
-from __future__ import annotations
-
 from ..resources import stored
 from .browser import Living
 

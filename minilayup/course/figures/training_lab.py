@@ -1,7 +1,5 @@
 """Sliders that train a real network, and a live plot of its loss."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Callable
 from contextlib import suppress

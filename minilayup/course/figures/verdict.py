@@ -1,7 +1,5 @@
 """Confidence intervals and verdicts for a claimed speedup that was measured with a few seeds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

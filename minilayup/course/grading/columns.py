@@ -1,7 +1,5 @@
 """Recognition of a roster's columns, by their headers in several languages and by their content."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from itertools import chain

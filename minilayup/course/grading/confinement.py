@@ -1,7 +1,5 @@
 """Confinement of a submission with bubblewrap, which runs a command in new Linux namespaces."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The ways in which an open grade becomes final without running its notebook again."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Access to the notebooks of one submission, and to the files that each notebook may see."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The decision whether a missing point may be due to the grader's conditions instead of the student's answer."""
 
-from __future__ import annotations
-
 import re
 import sys
 

@@ -1,7 +1,5 @@
 """The step before grading: find the submissions of a download, match them to students and save the outcome."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence

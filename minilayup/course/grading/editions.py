@@ -3,8 +3,6 @@
 A later edition of a lesson adds exercises, which must not change the totals of earlier handouts.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The students of a class, each with an identity that lasts for the whole term."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The plain-text feedback that each student receives."""
 
-from __future__ import annotations
-
 import json
 import textwrap
 from collections.abc import Mapping

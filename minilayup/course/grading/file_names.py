@@ -1,7 +1,5 @@
 """Conversion of students' names to file names that are safe, portable and unique."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Listing, hashing and unpacking of submitted files."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import lzma

@@ -4,8 +4,6 @@ A line is written as soon as a submission is graded, so an interrupted run can r
 a line without one has format 1. `report` turns the grade book into files for people and learning platforms.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Sequence

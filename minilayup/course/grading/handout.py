@@ -1,7 +1,5 @@
 """Export of student handouts: self-contained notebooks with nbgrader metadata, and START.md."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Removal of students' text from hints, for the statistics page that the whole class sees."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache, lru_cache

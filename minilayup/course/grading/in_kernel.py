@@ -6,8 +6,6 @@ passed to ``check``, so moved cells or a leftover stub cost no points. It is als
 experiment that modifies it in place costs none either. A partly filled answer counts only if there is no complete one.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import sys

@@ -1,7 +1,5 @@
 """The START.md file of a handout, with installation and submission instructions for students."""
 
-from __future__ import annotations
-
 from ..origin import Origin
 from .notebook import MAX_NOTEBOOK_BYTES
 from .sandbox import DEFAULT_LIMITS

@@ -8,8 +8,6 @@ point, the notebook runs again with them. If a name is still undefined, it runs 
 cells in front, because students often delete cells after running them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Sequence

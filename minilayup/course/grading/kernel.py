@@ -1,7 +1,5 @@
 """Execution of notebook cells in a Jupyter kernel, with a time limit per cell and a memory limit."""
 
-from __future__ import annotations
-
 import logging
 import math
 import subprocess

@@ -1,7 +1,5 @@
 """Interpretation of a submitted file's or folder's name: who wrote it, and which learning platform named it."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

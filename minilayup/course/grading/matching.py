@@ -1,7 +1,5 @@
 """Matching of submissions to students. A match that is in doubt is left to the instructor."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 Format 1 has no student identities. It stores the latest roster in roster.json and one record per label.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Comparison of personal names across word orders, spellings and the learning platforms' conventions."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Parsing of submitted notebooks, regardless of file name or the program that saved them."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Export of Otter-Grader files: one test per graded exercise, and the environment to run them in."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

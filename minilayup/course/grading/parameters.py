@@ -1,7 +1,5 @@
 """Exercise parameters: the defaults, an instructor's overrides and per-student variants."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

@@ -1,7 +1,5 @@
 """Moodle's participant numbers, which identify a student only within one assignment."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 

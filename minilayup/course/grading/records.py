@@ -1,7 +1,5 @@
 """Grading results per notebook and per submission. The field names are the JSON keys of the grade book."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Generation of student feedback, grade tables and class statistics from the grade book."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 from collections.abc import Mapping, Sequence

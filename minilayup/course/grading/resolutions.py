@@ -1,7 +1,5 @@
 """The file in which the instructor says whose an unmatched submission is."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

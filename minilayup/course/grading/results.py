@@ -1,7 +1,5 @@
 """The results of a class: the grade book's records, combined into one record per student."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Parsing of class rosters: CSV tables, Canvas and Moodle exports, and plain lists of names."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

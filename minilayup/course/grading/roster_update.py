@@ -1,7 +1,5 @@
 """Linking of a new roster's entries to the students that the grade book already knows."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Parallel, resumable grading of the matched submissions of a download."""
 
-from __future__ import annotations
-
 import hmac
 from collections import defaultdict
 from collections.abc import Callable, Container, Sequence

@@ -1,7 +1,5 @@
 """A temporary environment per graded notebook, removed together with the notebook's files, packages and processes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import site

@@ -1,7 +1,5 @@
 """The options of a grading run."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The anonymous class statistics page: the distribution of points and the most common misconceptions."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections import Counter

@@ -1,7 +1,5 @@
 """Discovery of submissions in a plain folder or in a Canvas or Moodle download."""
 
-from __future__ import annotations
-
 import re
 import zipfile
 from collections import Counter

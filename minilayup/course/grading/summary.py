@@ -1,7 +1,5 @@
 """The messages that tell the instructor how a download was matched and what remains to be done."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from .columns import find_maximum_grade

@@ -1,7 +1,5 @@
 """Grade tables and their CSV and Excel writers. The first row of each table is its header."""
 
-from __future__ import annotations
-
 import csv
 import io
 import os

@@ -1,7 +1,5 @@
 """Reading of text files and of tables whose delimiter is unknown, and cleaning of text for output."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

@@ -10,8 +10,6 @@ A check raises `Problem` at the first mistake, and otherwise returns a descripti
         return "2 cores"
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Exercise checks for lesson 00: stragglers and reproducible runs."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import threading

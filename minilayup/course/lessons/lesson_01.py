@@ -1,7 +1,5 @@
 """Exercise checks for lesson 01: activation memory, the SGD update and the cost of the backward pass."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Exercise checks for lesson 02: synchronous data-parallel SGD."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import cache, partial

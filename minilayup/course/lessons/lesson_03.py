@@ -1,7 +1,5 @@
 """Exercise checks for lesson 03: thread interleavings and locks."""
 
-from __future__ import annotations
-
 import inspect
 import random
 import threading

@@ -1,7 +1,5 @@
 """Exercise checks for lesson 04: Hogwild! and the stability limit."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Exercise checks for lesson 05: layer-wise updates."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

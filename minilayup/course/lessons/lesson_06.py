@@ -1,7 +1,5 @@
 """Exercise checks for lesson 06: decoupled forward and backward threads."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator

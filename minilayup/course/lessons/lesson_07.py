@@ -1,7 +1,5 @@
 """Exercise checks for lesson 07: PD-ASGD."""
 
-from __future__ import annotations
-
 import statistics
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Exercise checks for lesson 08: gossip."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any

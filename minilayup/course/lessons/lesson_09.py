@@ -1,7 +1,5 @@
 """Exercise checks for lesson 09: LayUp."""
 
-from __future__ import annotations
-
 import math
 import random
 from functools import partial

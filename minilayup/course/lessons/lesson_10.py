@@ -1,7 +1,5 @@
 """Exercise checks for lesson 10: utilization, timing and streams."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Exercise checks for lesson 11: a language model."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

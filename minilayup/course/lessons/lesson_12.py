@@ -1,7 +1,5 @@
 """Exercise checks for lesson 12: pipelines and local learning."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ...experiments.comparison import format_count

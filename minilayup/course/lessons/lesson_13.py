@@ -1,7 +1,5 @@
 """Exercise checks for lesson 13: stationary variance, the gradient-bias bound and replica drift."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Exercise checks for lesson 99, the capstone: testing a claim statistically."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

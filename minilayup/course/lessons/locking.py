@@ -1,7 +1,5 @@
 """The test harness for exercise 03.2: workers that update shared numbers under locks, on the virtual clock."""
 
-from __future__ import annotations
-
 import inspect
 import random
 import sys

@@ -4,8 +4,6 @@ Before a rank enters a collective, it publishes a description of the call in the
 Only matching calls reach Gloo, which would hang or abort the process on a mismatch.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections import deque

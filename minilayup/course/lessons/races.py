@@ -1,7 +1,5 @@
 """The experiment of lesson 03 that counts the lost and stale updates of a real training run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """A launcher for ``torch.distributed`` programs that are defined in a notebook cell."""
 
-from __future__ import annotations
-
 import io
 import linecache
 import marshal

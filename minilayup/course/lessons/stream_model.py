@@ -12,8 +12,6 @@ The GPU runs one copy from the host at a time, and a launch takes no time. Order
 race is reported even if the modeled durations happen to hide it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """The check of exercise 02.4, which compares a student's two-process training loop with DistributedDataParallel."""
 
-from __future__ import annotations
-
 import inspect
 import io
 import os

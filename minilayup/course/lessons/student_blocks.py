@@ -1,7 +1,5 @@
 """The check for exercise 12.2, in which the student implements block-local learning."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from itertools import pairwise

@@ -7,8 +7,6 @@ gradients, so the expected weights are known for any order of the threads.
 A pass is a training step only if it is backpropagated and then applied. All other passes are evaluations.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The checks for exercises 05.2 and 05.4, in which the student repairs and writes an optimizer hook."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

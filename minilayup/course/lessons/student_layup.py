@@ -3,8 +3,6 @@
 The check inspects the recorded updates and sends first, and then the time to the target accuracy.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

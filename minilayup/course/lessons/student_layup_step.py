@@ -5,8 +5,6 @@ between the layers of each backward pass, so it can compare each parameter with 
 To test concurrency without a race, it pauses one worker's backward pass while another worker takes a whole step.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -7,8 +7,6 @@ on how the operating system schedules the threads.
 A forward pass that is never backpropagated is an evaluation. A first run shows which call sites belong to training.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections import Counter

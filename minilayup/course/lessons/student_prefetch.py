@@ -1,7 +1,5 @@
 """The check of exercise 10.4, which runs a student's prefetching generator on the `StreamModel`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """The check for exercise 07.4, in which the student implements the forward and backward threads of PD-ASGD."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from typing import Any

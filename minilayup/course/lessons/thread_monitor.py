@@ -6,8 +6,6 @@ monitor therefore replaces the blocking calls of `threading` with versions that 
 Queues, semaphores, events and futures are all built on these calls.
 """
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import queue

@@ -5,8 +5,6 @@ must reach their first pause together, which proves that they are concurrent. Af
 to the next, so even a data race in the student's code cannot corrupt memory.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -4,8 +4,6 @@ A forward pass takes 1 s and a backward pass ``beta`` s, both split equally amon
 ``offset`` percent of a step after thread 1.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

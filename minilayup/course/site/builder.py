@@ -3,8 +3,6 @@
 Pages load only files from the site's folder, so the site works from a local disk and under any URL.
 """
 
-from __future__ import annotations
-
 import ast
 import html
 import json

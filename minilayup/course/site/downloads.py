@@ -1,7 +1,5 @@
 """The copies of the notebooks that a site offers for download."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Rendering of Markdown and code to sanitized HTML. Formulas are only marked; ``math.js`` typesets them with KaTeX."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Execution of notebooks and rendering of their cell outputs as static HTML."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Sanitization of the HTML in notebooks with nh3. As in JupyterLab, scripts, styles and event handlers are removed."""
 
-from __future__ import annotations
-
 import base64
 import html
 import re

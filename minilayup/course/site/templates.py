@@ -1,7 +1,5 @@
 """HTML templates for lesson pages and the lesson index."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Sequence

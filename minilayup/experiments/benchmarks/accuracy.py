@@ -4,8 +4,6 @@ They train on the bundled Fashion-MNIST subset with one process per worker. Both
 learning rates, with a seed that the comparison does not use.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from functools import partial

@@ -3,8 +3,6 @@
 Peak memory never falls during the life of a process, so each measurement runs in a new one.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import subprocess

@@ -4,8 +4,6 @@ The model has as many layers as ResNet-18 but tiny tensors, so that a step costs
 It runs on GPUs if there are some, because only there does a step include streams, events and pacing.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

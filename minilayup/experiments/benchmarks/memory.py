@@ -1,7 +1,5 @@
 """The benchmark of peak gradient memory. It counts tensor bytes instead of querying the allocator."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The multi-node benchmark: three simulated nodes on this machine, connected by a slow network."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

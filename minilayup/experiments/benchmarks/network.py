@@ -6,8 +6,6 @@ when the parent exits for any reason, so no cleanup is needed. The namespaces ar
 cannot collide.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ Operations are counted in PyTorch's dispatcher, so a fused or foreach operation 
 launch nothing and are not counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

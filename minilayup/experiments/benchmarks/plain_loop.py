@@ -1,7 +1,5 @@
 """Benchmarks of the throughput of `minilayup.train` against a plain PyTorch loop. Both use fused optimizers."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

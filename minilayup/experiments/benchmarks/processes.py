@@ -1,7 +1,5 @@
 """Throughput benchmarks with one process per worker."""
 
-from __future__ import annotations
-
 import random
 import tempfile
 import time

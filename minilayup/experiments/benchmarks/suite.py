@@ -6,8 +6,6 @@ Single-threaded workloads use CPU time, which excludes other processes. Multi-th
 Every benchmark takes ``pairs``, the number of paired timings.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

@@ -1,7 +1,5 @@
 """Benchmark utilities: paired timing, result summaries, synthetic tasks and runs without evaluation."""
 
-from __future__ import annotations
-
 import math
 import random
 import statistics

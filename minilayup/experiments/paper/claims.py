@@ -4,8 +4,6 @@ The sources are the abstracts of arXiv 2410.05985 (v1 and v3: PD-ASGD; v4: LayUp
 The papers' bodies were not available, so "their conditions" says only what these state.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 NOT_RUN = "not run"

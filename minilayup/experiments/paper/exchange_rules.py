@@ -4,8 +4,6 @@ It follows the protocol of `minilayup.experiments.paper`, and ranks the rules by
 reaches a target accuracy. There is no IID condition, because there even no exchange at all does about as well.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """The protocol of fair comparisons: tune all methods equally under each condition, then time them on fresh seeds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Ratios of paired measurements with confidence intervals, and the verdicts that follow from them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Which method is fastest, by the severity of a straggler and the cost of communication."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 

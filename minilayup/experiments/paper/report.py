@@ -4,8 +4,6 @@ The simulated rows and each workload are separate parts. An output folder keeps 
 table can be completed on a machine with GPUs.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict

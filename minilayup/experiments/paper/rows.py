@@ -1,7 +1,5 @@
 """The rows of the claims table that run on the virtual clock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Throughput and drift from 2 to 1,024 virtual workers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 

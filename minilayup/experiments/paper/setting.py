@@ -1,7 +1,5 @@
 """The methods and conditions of the simulated comparisons: four workers that train a small MLP on Fashion-MNIST."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

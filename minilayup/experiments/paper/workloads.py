@@ -1,7 +1,5 @@
 """The rows of the claims table that train the papers' workloads in wall-clock time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

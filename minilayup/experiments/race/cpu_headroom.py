@@ -1,7 +1,5 @@
 """A check that the machine has enough idle CPU cores for meaningful wall-clock timings."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ It takes half a minute on two cores and gives the same results on every machine,
 Each run stops when the averaged model reaches the target accuracy. A bar shows how much virtual time that took.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from ...data.datasets import shipped_folder

@@ -1,7 +1,5 @@
 """Input data for the animated replay in the `minilayup race` report: batch times and learning curves."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

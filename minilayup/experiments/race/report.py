@@ -1,7 +1,5 @@
 """The `minilayup race` report: one HTML page with the results, learning curves, timelines and staleness."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from html import escape

@@ -4,8 +4,6 @@ Every method has had the same tuning budget for its learning rate, momentum and 
 does not use. ``bench/tune_race.py`` runs this search and writes ``data/results/race_rates.json``.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import sys

@@ -1,7 +1,5 @@
 """The tuned hyperparameters of `minilayup race`, which ``bench/tune_race.py`` writes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import replace

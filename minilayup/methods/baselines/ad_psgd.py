@@ -1,7 +1,5 @@
 """AD-PSGD: after computing each gradient, a worker averages its weights with those of a random neighbor."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Synchronous SGD with backup workers, which does not wait for its slowest workers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

@@ -1,7 +1,5 @@
 """CO2: local SGD that applies each round's average one round late, so that the all-reduce overlaps with training."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor

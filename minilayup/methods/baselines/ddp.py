@@ -1,7 +1,5 @@
 """PyTorch's DistributedDataParallel, the standard synchronous baseline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from typing import Any

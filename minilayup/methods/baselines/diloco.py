@@ -1,7 +1,5 @@
 """DiLoCo: after many local steps, an outer optimizer uses the workers' mean weight change as its gradient."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ...errors import number, positive_int

@@ -1,7 +1,5 @@
 """GoSGD: a worker occasionally pushes its whole model into the inbox of a random peer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ...errors import number, positive_int

@@ -1,7 +1,5 @@
 """LAPSGD: Hogwild! on each device, with periodic averaging across devices that does not pause training."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Any

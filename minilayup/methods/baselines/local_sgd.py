@@ -1,7 +1,5 @@
 """Local SGD: workers train independently for H steps and then average their weights."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

@@ -1,7 +1,5 @@
 """LPPSGD: LAPSGD in which each trainer updates only its own block of layers on every other batch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise

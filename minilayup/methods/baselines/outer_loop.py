@@ -1,7 +1,5 @@
 """The parts that `SlowMo`, `DiLoCo`, `StreamingDiLoCo` and `CO2` share. These methods differ in their outer step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

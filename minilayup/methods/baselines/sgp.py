@@ -1,7 +1,5 @@
 """SGP: push-sum gossip after every step, over a directed graph that changes from step to step."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ...errors import positive_int

@@ -1,7 +1,5 @@
 """SlowMo: local SGD with an outer ("slow") momentum across averaging rounds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ...errors import number, positive_int

@@ -1,7 +1,5 @@
 """Streaming DiLoCo: the model is synchronized one fragment at a time while training continues."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ...errors import ArgumentError, number, positive_int

@@ -1,7 +1,5 @@
 """Auxiliary networks and fixed random weights that block-wise methods use in addition to the model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The base class of methods that split the model into blocks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 
 from ...errors import check_type, positive_int

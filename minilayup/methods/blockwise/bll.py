@@ -1,7 +1,5 @@
 """Block-local learning: each model block compares its output with a feedback network's message about the label."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Block-local learning as implemented in the authors' released code, including its quirks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

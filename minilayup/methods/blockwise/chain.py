@@ -1,7 +1,5 @@
 """A model's blocks, connected by channels that carry activations forward and gradients backward."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """One-way connections between blocks, which move tensors between GPUs, count bytes and simulate the run's `Link`."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

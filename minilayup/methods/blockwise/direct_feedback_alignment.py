@@ -1,7 +1,5 @@
 """Direct feedback alignment: each block receives the model's output error through fixed random weights."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from math import prod

@@ -1,7 +1,5 @@
 """Synthetic gradients: each model block trains on a small network's prediction of its gradient."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

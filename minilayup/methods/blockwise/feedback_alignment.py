@@ -1,7 +1,5 @@
 """Feedback alignment: the backward pass uses fixed random weights instead of the transposed forward weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Greedy learning: each model block is trained through its own small auxiliary classifier."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from math import prod

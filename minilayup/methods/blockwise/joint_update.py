@@ -1,7 +1,5 @@
 """An update for which all blocks wait, as clipping by global norm and skipping a step after an overflow require."""
 
-from __future__ import annotations
-
 from ...runtime.gpu.streams import TensorHandoff
 from ...runtime.run import Run
 from ...runtime.view import View

@@ -1,7 +1,5 @@
 """Access to class labels, for methods that give them to every block of a partitioned model."""
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Local learning: each block updates from a local signal, without waiting for gradients from later blocks."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Partitioning a sequential model into blocks of consecutive modules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

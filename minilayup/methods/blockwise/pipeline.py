@@ -1,7 +1,5 @@
 """Asynchronous pipeline parallelism: blocks start new batches without waiting for earlier ones to finish."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Placement of a model's blocks on devices. Block k is on ``run.device(k)``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """A dry run that records each block's output and checks that the blocks together reproduce the model and its loss."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -4,8 +4,6 @@ The previous pipeline stage waits only for the input gradient, so the weight gra
 and W passes of zero-bubble pipelines (Qi, Wan, Huang and Lin 2024, arXiv 2401.10241).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Forward and backward passes through a single block (pipeline stage) of a replica."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The state that lets an asynchronous pipeline keep its staleness across a checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Synchronous pipeline parallelism: micro-batches flow through the stages, and weights are updated once per batch."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The trial passes with which the blocks' threads prepare their GPUs before the clock starts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

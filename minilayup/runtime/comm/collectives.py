@@ -4,8 +4,6 @@ In a round, every worker trains on the same number of batches. `Collectives` ser
 `ProcessGroupCollectives` serves processes that share memory, and `MultiNodeCollectives` serves ranks that do not.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar

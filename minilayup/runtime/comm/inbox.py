@@ -1,7 +1,5 @@
 """Push-sum that queues messages until the receiver merges them, as in GoSGD. LayUp merges them on arrival instead."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from ...gossip import Message, PushSum

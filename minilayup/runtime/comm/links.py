@@ -6,8 +6,6 @@ later. Concurrent transfers share an interface on a first-come, first-served bas
 higher latency and loss of its two ends, and a collective runs as if every worker had the worst link.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import defaultdict

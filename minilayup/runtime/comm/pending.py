@@ -3,8 +3,6 @@
 `SharedReduction` serves threads of one process. The rest uses a ``torch.distributed`` process group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Synchronous push-sum as in Stochastic Gradient Push (SGP), where the receiver waits for each message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

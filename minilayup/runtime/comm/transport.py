@@ -4,8 +4,6 @@ The exchange rule (`minilayup.gossip`) decides what a message contains and how i
 it arrives. `minilayup.runtime.network.transport` has the subclass for multi-node runs.
 """
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Mixed precision (autocast) and the channels-last memory format."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Recognition of the test suite's simulated GPUs, whose results must not be mistaken for measurements."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

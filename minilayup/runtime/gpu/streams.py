@@ -1,7 +1,5 @@
 """Additions to `minilayup.core.gpu`: reuse of streams, ordered gossip, and queries of devices and their memory."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Finding the state in which two copies of a model differ, and transferring it to another copy."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import io

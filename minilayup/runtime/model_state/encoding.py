@@ -7,8 +7,6 @@ format.
 The text cannot hold a class or a function. They come from an *example*, a copy of the model that has run one batch.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, defaultdict, deque

@@ -4,8 +4,6 @@ A thread's state is in the view of its latest forward pass. A thread that moves 
 pipeline, takes its state along, so that it counts every batch as a plain loop does.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ how far its sender has seen the counter advance. If the leader is lost, its succ
 and repeats only numbers that no rank has announced yet.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict, deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The first exchange between connected ranks, which compares their settings and equalizes their weights."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Detection of ranks that die between two `minilayup.layup` contexts, when no heartbeats are sent."""
 
-from __future__ import annotations
-
 import socket
 import weakref
 from contextlib import ExitStack

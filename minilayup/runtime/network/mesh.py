@@ -5,8 +5,6 @@ It cannot carry gossip: gloo closes a connection when a receive times out, so an
 link would count as a failure.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

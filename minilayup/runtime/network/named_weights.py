@@ -1,7 +1,5 @@
 """The weights that ranks compare and exchange before and after training."""
 
-from __future__ import annotations
-
 from operator import itemgetter
 
 from torch import Tensor, nn

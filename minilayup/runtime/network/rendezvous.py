@@ -14,8 +14,6 @@ Another job may use the same port. The name of a job's first namespace therefore
 in an environment variable, so that ranks which the job starts later belong to it as well.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

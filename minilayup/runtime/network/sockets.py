@@ -5,8 +5,6 @@ The channels may still share a slow link. Large payloads are therefore sent in p
 sender is alive, and no faster than they arrive, so that no long queue builds up in front of the heartbeats.
 """
 
-from __future__ import annotations
-
 import struct
 import time
 from collections import deque

@@ -8,8 +8,6 @@ On a GPU, the mesh thread must never wait for training. It has streams of its ow
 GPU has copied it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The stopping conditions of a run (samples, seconds, target score) and the counter that assigns batches to threads."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any

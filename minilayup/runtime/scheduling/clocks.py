@@ -7,8 +7,6 @@ runs. Control can switch at every wait, also inside autograd hooks, so the order
 only on the seed.
 """
 
-from __future__ import annotations
-
 import ctypes
 import heapq
 import itertools

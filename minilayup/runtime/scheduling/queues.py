@@ -1,7 +1,5 @@
 """A queue and a barrier between training threads, built on ``block`` and ``wake`` so that they work on both clocks."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Simulated stragglers: workers that compute more slowly, either always or in turn."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -5,8 +5,6 @@ through a `Clock`, so the same method runs in wall-clock time or in virtual time
 Every wait is also a cancellation point: it raises `Stop` once the run is stopped.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ Each thread appends to its own ring buffer, so recording needs no lock. The stal
 histograms, which stay complete when the ring buffers drop old events.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Saving and restoring the buffers of a run: weights, optimizer state and counters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Saving and restoring the RNG states of accelerators, from which dropout draws its masks on those devices."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from contextlib import nullcontext

@@ -14,8 +14,6 @@ A lost rank may still be running and try to save. Its state is doubtful if it kn
 checkpoint lists it as lost, or if the job has resumed and saved without it.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A checkpoint is the output of `torch.save` for the state and a format version. T
 checksum for each record. In format 1, a 60-byte header precedes the archive.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os

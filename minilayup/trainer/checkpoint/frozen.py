@@ -5,8 +5,6 @@ A checkpoint's "frozen" entry has a digest for each parameter in that file, and 
 one has to be copied at a time. Format 2 has only the digests, and before release 0.7 not even those.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

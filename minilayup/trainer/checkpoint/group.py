@@ -1,7 +1,5 @@
 """The processes that decide together when a run is saved and when it ends."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """Finding the checkpoint from which a restarted job continues."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

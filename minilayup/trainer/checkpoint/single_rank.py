@@ -1,7 +1,5 @@
 """Checkpoints that hold the state of a single rank, which is all that ranks other than the leader have."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -9,8 +9,6 @@ The "model" entry of a checkpoint is the reason why it has no state dict, or els
 * "metadata": The versions of the modules, which `nn.Module.load_state_dict` reads.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from copy import deepcopy

@@ -4,8 +4,6 @@ Only buffers in the run's `Memory` are checkpointed and shared between processes
 tensors that `Method.programs` and `Rule.begin` have created, such as a ``.clone()`` of the weights, and adds them.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator

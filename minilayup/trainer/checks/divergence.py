@@ -10,8 +10,6 @@ magnitude. Non-finite values from before training are allowed. So are ``-inf`` i
 NaN in a buffer other than running statistics if it does not affect the loss.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Larger evaluation batches for models whose small batches are limited by reading the weights."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -4,8 +4,6 @@ The ``check_*`` functions raise `ArgumentError`. Those that call the user's loss
 and leave the RNG state unchanged.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Trial passes that check the loss and find a model's `Traits`. They run on copies and restore the RNG state."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 import time

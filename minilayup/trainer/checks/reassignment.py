@@ -5,8 +5,6 @@ A `View` shares its parameter storage and its buffers with a replica, and an ass
 in-place update. `disable_flattening` prevents the one assignment that PyTorch's own modules make.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ A run checks its schedule before it trains or resumes, for at most `MAX_STEPS` s
 changes only once per epoch may rise without a warning. Custom loops are not checked.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import groupby, pairwise
 

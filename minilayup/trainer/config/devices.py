@@ -1,7 +1,5 @@
 """GPU discovery and validation of the ``devices=`` argument."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The validated arguments of `minilayup.train`, from which an engine builds a run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -4,8 +4,6 @@ Loading instantiates only built-in tasks and what `deserialize` accepts, so a ch
 The field names of `Plan` and the keys used here are part of the checkpoint format.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

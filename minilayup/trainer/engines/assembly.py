@@ -1,7 +1,5 @@
 """Construction of a `Run`, its evaluator and its threads from a `Plan`. Every engine starts here."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The single-process engines: threads that run concurrently, or one at a time on a virtual clock."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, fields

@@ -5,8 +5,6 @@ CPU or CUDA IPC on GPUs. The parent process supervises the workers. If one is ki
 continue without it.
 """
 
-from __future__ import annotations
-
 import gc
 from contextlib import ExitStack
 from dataclasses import dataclass, replace

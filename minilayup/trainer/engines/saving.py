@@ -1,7 +1,5 @@
 """The saving policy: whether a run's state becomes its checkpoint, goes to the side file, or is not written."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from functools import partial

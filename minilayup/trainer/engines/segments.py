@@ -4,8 +4,6 @@ At each checkpoint, all threads finish their batches and exit, and the next segm
 Resuming from a file takes the same path, so on the virtual clock a resumed run equals the uninterrupted one.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ This happens at the start and after each checkpoint, without the backward hooks 
 the loss updates tensors of its own, the batch is omitted and the first step is slower.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The handle that `minilayup.train` passes to its ``watch=`` callback."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ..results.evaluate import Evaluator

@@ -4,8 +4,6 @@ The worker sends `Ready` through its pipe, receives the common clock origin, tra
 Any further message from the parent stops training. On a second pipe, the parent asks for the model's state.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import pickle

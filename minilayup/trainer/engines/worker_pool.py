@@ -1,7 +1,5 @@
 """Supervision of worker processes: startup, failure detection and shutdown."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from multiprocessing.connection import Connection, wait

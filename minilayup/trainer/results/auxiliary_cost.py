@@ -1,7 +1,5 @@
 """The cost on the virtual clock of auxiliary computations: work outside the model's passes, such as a local loss."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch.utils._python_dispatch import TorchDispatchMode

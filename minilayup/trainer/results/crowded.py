@@ -5,8 +5,6 @@ therefore all hold their first layer's gradient at once, which for an MLP is nea
 Each thread also keeps scratch memory for matrix products, and freed gradients fragment the heap. Both are returned.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

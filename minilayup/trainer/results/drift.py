@@ -4,8 +4,6 @@ Evaluations are too rare to average over, and they can all fall on the same phas
 SGD averages its replicas. Drift is therefore sampled at times of its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

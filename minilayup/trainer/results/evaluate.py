@@ -18,8 +18,6 @@ weights and far smaller activations gets larger batches. That requires test data
 ``tasks.classification_*``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -4,8 +4,6 @@
 clock layer by layer.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

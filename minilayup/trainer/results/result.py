@@ -1,7 +1,5 @@
 """The result of a training run: averaged model, evaluation history, counters and trace."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

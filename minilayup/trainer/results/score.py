@@ -1,7 +1,5 @@
 """Evaluation of a model on the test set, in a loader's batches or in batches that fit wherever training fits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

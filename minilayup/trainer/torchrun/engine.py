@@ -5,8 +5,6 @@ is the lowest live rank, gathers the result. A rank whose process or node fails 
 without it, and synchronous methods stop with an error.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

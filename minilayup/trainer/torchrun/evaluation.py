@@ -5,8 +5,6 @@ time out. With an asynchronous method, the first rank that finds an evaluation d
 All waiting happens in `Mesh.agree`, which continues without a lost rank.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """The result of a multi-node run. The leader gathers the replicas, counters and traces, and broadcasts the result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any

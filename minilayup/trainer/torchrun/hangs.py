@@ -1,7 +1,5 @@
 """Detection of a hung training thread, as opposed to one that waits for a slow link or another rank."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import traceback

@@ -1,7 +1,5 @@
 """The ``torch.distributed`` process group that synchronous methods use for their collectives."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -1,7 +1,5 @@
 """One rank's part of a multi-node run: training its worker, sharing its progress and reacting to failures."""
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """One rank's copy of a run: its construction, its record of the other ranks' progress, and its checkpoint entry."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ A lost rank rejoins with the survivors' averaged model and a new optimizer state
 last reported. It takes the push-sum weight that was lost, so neither the total weight nor the averaged model changes.
 """
 
-from __future__ import annotations
-
 import gc
 from dataclasses import replace
 from typing import Any, NamedTuple

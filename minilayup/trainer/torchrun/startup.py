@@ -1,7 +1,5 @@
 """Checks before multi-node training: the supported methods, and the settings that all ranks must share."""
 
-from __future__ import annotations
-
 from inspect import signature
 from typing import Any
 

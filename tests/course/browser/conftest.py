@@ -4,8 +4,6 @@ Each pytest process has its own JupyterLab, Chromium and copy of the notebooks. 
 ``xdist_group``, so with ``--dist loadgroup`` they run in order on one worker and the notebook runs once.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A private JupyterLab server that serves a copy of the notebooks."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

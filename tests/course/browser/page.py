@@ -1,7 +1,5 @@
 """A page object that drives a JupyterLab notebook with the keyboard."""
 
-from __future__ import annotations
-
 import os
 from functools import cached_property
 from pathlib import Path

@@ -1,7 +1,5 @@
 """CSS selectors, and JavaScript functions that the tests evaluate in the page."""
 
-from __future__ import annotations
-
 OUTPUTS = ":is(.jp-OutputArea-output, .jp-RenderedMarkdown)"
 NO_NAME = "Image"  # The name that JupyterLab 4.6 gives an <img> without alt text.
 ANY_FIGURE = ":is(.minilayup-figure, .minilayup-living)"

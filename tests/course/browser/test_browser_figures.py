@@ -1,7 +1,5 @@
 """Tests of the browser figures in a real JupyterLab: predictions, controls and accessibility."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 Chromium's accessibility tree stands in for a screen reader. No real screen reader has been tested.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.course.browser.lab import NOTEBOOKS, Lab

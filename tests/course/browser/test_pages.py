@@ -1,7 +1,5 @@
 """Tests of the static site in a real browser, loaded from disk without a server, kernel or network."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

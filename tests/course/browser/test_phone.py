@@ -1,7 +1,5 @@
 """Tests of the static site on a phone with a touch screen, and after Back. They need no JupyterLab."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Iterator

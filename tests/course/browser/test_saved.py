@@ -1,7 +1,5 @@
 """Tests that a notebook still shows its figures when it is reopened, opened as untrusted or exported as HTML."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

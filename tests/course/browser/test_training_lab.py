@@ -1,7 +1,5 @@
 """Tests of `TrainingLab` in a real JupyterLab, and of the checks that the browser tests rely on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the browser figures' models in Node.js: their common interface, and agreement with the virtual clock."""
 
-from __future__ import annotations
-
 import re
 from xml.etree import ElementTree
 

@@ -1,7 +1,5 @@
 """Tests that ``claim_sweep.js`` agrees with the claims table and the virtual clock."""
 
-from __future__ import annotations
-
 import re
 
 import node

@@ -1,7 +1,5 @@
 """Tests of claim registration, confidence intervals and verdicts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

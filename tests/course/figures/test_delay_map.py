@@ -1,7 +1,5 @@
 """Tests that ``delay_map.js`` matches `minilayup.theory`, step by step and around the stability threshold."""
 
-from __future__ import annotations
-
 import node
 import pytest
 

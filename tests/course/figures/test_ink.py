@@ -1,7 +1,5 @@
 """Tests that ``ink.js`` matches the library's topologies and exchange rules."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

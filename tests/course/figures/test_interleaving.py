@@ -1,7 +1,5 @@
 """Tests that ``interleaving.js`` matches threads on the virtual clock and the simulation behind the exercises."""
 
-from __future__ import annotations
-
 import json
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that the timeline of lesson 09 shows what the library does on the virtual clock."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that the schedules in ``locks.js`` match the library and obey the selected locks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise, product
 

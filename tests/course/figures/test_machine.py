@@ -1,7 +1,5 @@
 """Tests that the simulation of lessons 05 to 07 matches the library's passes, updates and weights."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Tests of the images that figures leave in a saved notebook. tests/course/browser/test_saved.py displays them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from xml.etree import ElementTree
 

@@ -1,7 +1,5 @@
 """Tests that ``stationary.js`` matches the virtual clock and `minilayup.theory`."""
 
-from __future__ import annotations
-
 import math
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests of the model of lesson 01's figure against the library's profiler."""
 
-from __future__ import annotations
-
 import json
 
 import node

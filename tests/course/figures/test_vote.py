@@ -1,7 +1,5 @@
 """Tests that ``vote.js`` measures each worker's contribution as a run of the ballot task does."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Tests that exercises added to a lesson count in new handouts and leave the totals of earlier ones unchanged."""
 
-from __future__ import annotations
-
 import csv
 
 import pytest

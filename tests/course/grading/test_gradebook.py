@@ -1,7 +1,5 @@
 """Tests for the grade book and the tables, statistics and feedback generated from it."""
 
-from __future__ import annotations
-
 import csv
 import html
 import re

@@ -1,7 +1,5 @@
 """Tests for exported handouts: their files, links, exercise parameters and metadata for other graders."""
 
-from __future__ import annotations
-
 import csv
 import doctest
 import json

@@ -1,7 +1,5 @@
 """Tests that run student notebooks in real kernels and check the verdicts."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

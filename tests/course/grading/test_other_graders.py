@@ -3,8 +3,6 @@
 Both have many dependencies, so they are installed once into a separate environment on top of the test environment.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for reading and deriving exercise parameters."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

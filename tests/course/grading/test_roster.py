@@ -1,7 +1,5 @@
 """Tests for parsing class rosters and naming student folders."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for grading a whole class, including interruption and resumption."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

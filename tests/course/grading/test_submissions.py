@@ -1,7 +1,5 @@
 """Tests for finding, unpacking and reading submitted notebooks."""
 
-from __future__ import annotations
-
 import io
 import json
 import zipfile

@@ -1,7 +1,5 @@
 """Test data for lesson 01: the wrong answers that its checks must recognize."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

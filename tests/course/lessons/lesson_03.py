@@ -1,7 +1,5 @@
 """Test data for lesson 03: the wrong answers that its checks must recognize."""
 
-from __future__ import annotations
-
 import threading
 
 A_LOCK = threading.Lock()

@@ -1,7 +1,5 @@
 """Test data for lesson 04: the wrong answers that its checks must recognize."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections import defaultdict

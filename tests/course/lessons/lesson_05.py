@@ -1,7 +1,5 @@
 """Test data for lesson 05: the wrong answers that its checks must recognize."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Test data for lesson 13: the wrong answers that its checks must recognize."""
 
-from __future__ import annotations
-
 import warnings
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ Each ``lesson_NN.py`` in this folder defines ``MUTANTS``: wrong answers, as
 {exercise ID: {mistake: (answer, phrase that the verdict must contain)}}.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for each exercise's check: the reference solution passes, and each known mistake gets its own feedback."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Any

@@ -19,7 +19,7 @@ def test_layup_explodes_only_with_gossip_live_weights_and_no_clipping():
     largest = {line.get_label(): max(line.get_ydata()) for line in names["axes"].lines}
 
     stashed = getsource(lu.core.layup).replace("], on_layer)", '], on_layer, weights="stashed")')
-    exec(f"from __future__ import annotations\n{stashed}", names)
+    exec(stashed, names)
     for label, method in {
         "live": lu.FromCore(lu.core.layup, workers=8),
         "stashed": lu.FromCore(names["layup"], workers=8),

@@ -1,7 +1,5 @@
 """Tests for the structure, links and execution of every lesson notebook."""
 
-from __future__ import annotations
-
 import html
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that the checks of lessons 05 to 07 accept every correct style and are not decided by timing or noise."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import queue

@@ -1,7 +1,5 @@
 """Tests that the text, answer and hints of the exercises in lessons 00 to 06 follow their parameters."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Any

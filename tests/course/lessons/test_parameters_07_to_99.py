@@ -1,7 +1,5 @@
 """Tests that the text, answer and hints of the exercises in lessons 07 to 99 follow their parameters."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import math

@@ -1,7 +1,5 @@
 """Tests of lesson 13's exercises: the variants of 13.1, and different styles of answer to 13.2."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from itertools import product

@@ -1,7 +1,5 @@
 """Tests for the notebook that compares methods on a user's own model."""
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for the check of exercise 02.4 and for the launcher of notebook functions, beyond the lesson's mutants."""
 
-from __future__ import annotations
-
 import linecache
 import multiprocessing
 import threading

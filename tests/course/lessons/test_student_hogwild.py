@@ -1,7 +1,5 @@
 """Tests that the check of exercise 04.4 accepts different correct styles and cleans up after broken answers."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import queue

@@ -1,7 +1,5 @@
 """Tests that the check of exercise 09.5 accepts different correct styles and survives a blocked step."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 

@@ -1,7 +1,5 @@
 """Tests that the syllabi in docs/teaching.md match the notebooks and fit their time limits."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Tests that the checks of lessons 00, 04 and 10 accept right answers, and that no verdict depends on the clock."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import statistics

@@ -1,7 +1,5 @@
 """Tests that the checks of lessons 01, 02, 03 and 05 accept unusual right answers and reject families of wrong ones."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from itertools import combinations, permutations
 

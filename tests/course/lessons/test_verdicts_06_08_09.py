@@ -1,7 +1,5 @@
 """Tests that the checks of lessons 06, 08 and 09 accept right answers in every variant, and print no false limit."""
 
-from __future__ import annotations
-
 import math
 import random
 import re

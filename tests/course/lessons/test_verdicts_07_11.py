@@ -1,7 +1,5 @@
 """Tests that the checks of lessons 07 and 11 accept unusual right answers and reject nearly right ones."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

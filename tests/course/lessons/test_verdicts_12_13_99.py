@@ -1,7 +1,5 @@
 """Right answers that the checks of lessons 12, 13 and 99 must accept, and verdicts close to a limit."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that the lessons show the core's source and train with the student's code."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Tests for building the static course website."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests for rendering Markdown to sanitized HTML."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

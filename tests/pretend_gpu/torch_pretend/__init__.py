@@ -6,8 +6,6 @@ Set ``PYTHONPATH=$(python tests/pretend_gpu/build.py)`` to enable them. PyTorch 
 `torch.pretend` implements the part of `torch.cuda` that minilayup uses, and exposes the race detector's reports.
 """
 
-from __future__ import annotations
-
 import os
 import types
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A stand-in for NCCL: collectives between simulated GPUs, implemented with Gloo on CPU copies."""
 
-from __future__ import annotations
-
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Backend, ProcessGroupGloo, _create_work_from_future

@@ -5,8 +5,6 @@ the one that has been ready for longest. Streams thus take turns, as Amert et al
 Each process has its own queues, so processes do not compete for a GPU. None of this is a measurement of real hardware.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict, deque

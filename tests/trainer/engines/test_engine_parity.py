@@ -1,7 +1,5 @@
 """Models, losses and datasets behave the same on every engine."""
 
-from __future__ import annotations
-
 import os
 import random
 from functools import partial
