@@ -32,7 +32,7 @@ def fill_numbers(text: str) -> str:
                 if isinstance(value, list) and not key.lstrip("-").isdigit():
                     value = {item["key"]: item for item in value}
                 value = value[int(key)] if isinstance(value, list) else value[key]
-            except (KeyError, IndexError, ValueError, TypeError):
+            except KeyError, IndexError, ValueError, TypeError:
                 raise KeyError(
                     f"data/results/{match['file']}.json has no key {key!r} on the path {match['path']}. "
                     "Correct the source comment."

@@ -12,6 +12,7 @@ from .commands.gpu_doctor.command import doctor
 from .commands.lab import lab
 from .commands.race import race
 from .commands.train import resume, train
+lazy from .experiments.benchmarks.suite import as_json, main_table, run_all
 
 
 def bench(
@@ -23,8 +24,6 @@ def bench(
 
     Each workload is timed alternately with a reference workload, and the result is their ratio.
     """
-    from .experiments.benchmarks.suite import as_json, main_table, run_all
-
     with plain_errors():
         results = run_all(pairs=pairs, only=only or "")
         typer.echo(as_json(results) if json else main_table(results))

@@ -9,10 +9,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-R = TypeVar("R")
+from typing import Any
 
 DIVERGENCE_ADVICE = "Try a smaller learning rate, a warm-up (rules.WarmUp) or clipping (max_layer_grad_norm=)."
 
@@ -117,7 +114,7 @@ def check_type(what: str, given: object, wanted: Any, example: str) -> None:
     raise ArgumentError(f"{what}={given!r} {problem}. Pass {example}.")
 
 
-def answering(instead: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
+def answering[**P, R](instead: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Return a decorator that rejects unexpected keyword arguments with a suggested fix.
 
     The decorated function raises `UnknownArgument`. The message contains the keyword's hint, or else the closest
@@ -147,7 +144,9 @@ def answering(instead: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable
     return decorate
 
 
-def with_defaults(choose_defaults: Callable[..., Mapping[str, Any]]) -> Callable[[Callable[P, R]], Callable[P, R]]:
+def with_defaults[**P, R](
+    choose_defaults: Callable[..., Mapping[str, Any]],
+) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Return a decorator for keyword arguments whose defaults depend on other arguments.
 
     Args:
@@ -178,7 +177,7 @@ def positive_int(what: str, given: object, at_least: int = 1) -> int:
     """
     try:
         value = None if is_bool(given) else given.__index__()  # type: ignore[attr-defined]
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         value = None
 
     if value is None or value < at_least:
@@ -211,7 +210,7 @@ def number(
     """
     try:
         value = math.nan if is_bool(given) or isinstance(given, (str, bytes)) else float(given)  # type: ignore[arg-type]
-    except (TypeError, ValueError, OverflowError, RuntimeError):
+    except TypeError, ValueError, OverflowError, RuntimeError:
         value = math.nan
 
     is_above_low = value > low if open_low else value >= low

@@ -3,6 +3,7 @@
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+lazy import torchvision
 
 from .errors import ArgumentError, positive_int
 
@@ -81,8 +82,6 @@ def resnet50(classes: int = 10, channels: int = 3) -> nn.Module:
 
 
 def _make_resnet(name: str, classes: int, channels: int) -> nn.Module:
-    import torchvision
-
     positive_int("classes", classes)
     positive_int("channels", channels)
 

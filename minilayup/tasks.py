@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, ParamSpec
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -50,12 +50,11 @@ __all__ = [
 ]
 
 
-P = ParamSpec("P")
 EIGENVALUES = tuple(torch.linspace(0.1, 1.0, 20, dtype=torch.float64).tolist())
 """The default Hessian eigenvalues of `quadratic`: 20 evenly spaced values from 0.1 to 1."""
 
 
-def _record_recipe(name: str) -> Callable[[Callable[P, Task]], Callable[P, Task]]:
+def _record_recipe[**P](name: str) -> Callable[[Callable[P, Task]], Callable[P, Task]]:
     """Return a decorator that records a task factory's name and arguments in `Task.recipe`, for checkpoints."""
 
     def decorate(factory: Callable[P, Task]) -> Callable[P, Task]:

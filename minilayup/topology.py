@@ -5,13 +5,15 @@ For a custom topology, pass a networkx graph as ``topology=``. To add a named on
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import networkx
 
 from .errors import ArgumentError, choose
 from .weights.memory import SPARSE_FROM
 
-if TYPE_CHECKING:
-    import networkx
+# The name of a topology, or a graph. Unlike a field's annotation, an alias does not make a dataclass import networkx.
+type Topology = str | networkx.Graph
 
 TOPOLOGIES = ("complete", "ring", "exponential", "star")
 
@@ -33,14 +35,14 @@ class OtherWorkers(Sequence[int]):
         return position + (position >= self._worker)
 
 
-def find_peers(graph: str | networkx.Graph, workers: int) -> Sequence[Sequence[int]]:
+def find_peers(graph: Topology, workers: int) -> Sequence[Sequence[int]]:
     """Return the same peers as `peers_of`, without storing the edges of a large complete graph."""
     if graph == "complete" and workers >= SPARSE_FROM:
         return [OtherWorkers(i, workers) for i in range(workers)]
     return peers_of(graph, workers)
 
 
-def peers_of(graph: str | networkx.Graph, workers: int) -> list[list[int]]:
+def peers_of(graph: Topology, workers: int) -> list[list[int]]:
     """Return, for each worker, the sorted list of peers that it may send to.
 
     Args:
@@ -55,11 +57,9 @@ def peers_of(graph: str | networkx.Graph, workers: int) -> list[list[int]]:
     if graph == "complete":  # The default avoids networkx, which takes half a second to import in each process.
         everyone = list(range(workers))  # The slices share these objects.
         return [everyone[:i] + everyone[i + 1 :] for i in everyone]
-    import networkx as nx
-
     if isinstance(graph, str):
         graph = _build_graph(choose("topology", graph, TOPOLOGIES), workers)
-    if not isinstance(graph, nx.Graph):
+    if not isinstance(graph, networkx.Graph):
         raise ArgumentError(
             f"topology={graph!r} is not allowed. Pass one of {', '.join(TOPOLOGIES)} or a networkx graph."
         )
@@ -68,7 +68,7 @@ def peers_of(graph: str | networkx.Graph, workers: int) -> list[list[int]]:
             f"The topology has the nodes {sorted(graph, key=str)}. "
             f"For {workers} workers, pass a graph with the nodes 0 to {workers - 1}."
         )
-    is_connected = nx.is_strongly_connected(graph) if graph.is_directed() else nx.is_connected(graph)
+    is_connected = networkx.is_strongly_connected(graph) if graph.is_directed() else networkx.is_connected(graph)
     if not is_connected:
         raise ArgumentError("The topology is disconnected. Add edges so that every worker can reach every other one.")
 
@@ -77,13 +77,11 @@ def peers_of(graph: str | networkx.Graph, workers: int) -> list[list[int]]:
 
 def _build_graph(name: str, workers: int) -> networkx.Graph:
     """Build the graph of a named topology. It may have self-loops, which `peers_of` ignores."""
-    import networkx as nx
-
     if name == "exponential":
         hops = [2**k for k in range(max(1, (workers - 1).bit_length()))]
-        return nx.DiGraph((i, (i + hop) % workers) for i in range(workers) for hop in hops)
+        return networkx.DiGraph((i, (i + hop) % workers) for i in range(workers) for hop in hops)
     if name == "star":
-        return nx.star_graph(workers - 1)
+        return networkx.star_graph(workers - 1)
     if name == "ring":
-        return nx.cycle_graph(workers)
+        return networkx.cycle_graph(workers)
     raise NotImplementedError(f"Topology {name!r} has no graph. Add it to _build_graph.")

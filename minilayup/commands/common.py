@@ -17,6 +17,7 @@ from ..errors import ArgumentError, DataError, WorkerLost, choose, number, posit
 from ..methods import BY_NAME, PDASGD, GoSGD, LayUp, Method
 from ..runtime.run import Diverged
 from ..trainer.checkpoint.file import DISK_FULL_ERRNOS
+from ..trainer.config.devices import gpus
 
 MAX_WIDTH = 120  # Characters per line of a table. Also the width when output is redirected to a file.
 
@@ -92,8 +93,6 @@ def print_table(table: Table) -> None:
 
 def parse_devices(text: str, replicas: int | None = None) -> list[str]:
     """Parse ``--device`` into device names. "gpu" selects all available GPUs, but at most ``replicas``."""
-    from ..trainer.config.devices import gpus
-
     if text != "gpu":
         return text.split(",")
     available = gpus()

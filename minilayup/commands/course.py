@@ -1,22 +1,40 @@
-"""The `minilayup course` commands.
-
-Course modules are imported inside each command, so that the other commands do not load them.
-"""
+"""The `minilayup course` commands. Their imports are lazy, so that the other commands do not load the course."""
 
 import json
 import os
 from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from ..errors import ArgumentError, choose
 from .common import output_folder, plain_errors
-
-if TYPE_CHECKING:
-    pass
+lazy from ..course.grading import handout
+lazy from ..course.grading.confirmation import close_surpassed, confirm_grades
+lazy from ..course.grading.download import match_download
+lazy from ..course.grading.gradebook import Gradebook, lock_folder
+lazy from ..course.grading.handout import write_new_files
+lazy from ..course.grading.otter import write_tests
+lazy from ..course.grading.parameters import find_parameterized_exercises, get_default_parameters, read_parameters
+lazy from ..course.grading.records import StudentRecord
+lazy from ..course.grading.report import write_results, write_tables
+lazy from ..course.grading.results import ClassResults, finalize_results
+lazy from ..course.grading.roster import load_roster
+lazy from ..course.grading.runner import grade_download
+lazy from ..course.grading.sandbox import Limits
+lazy from ..course.grading.settings import Settings
+lazy from ..course.grading.summary import (
+    describe_matches,
+    describe_open_items,
+    describe_weekly_files,
+    describe_wrong_maximum,
+)
+lazy from ..course.grading.text import to_printable
+lazy from ..course.lesson import LESSONS
+lazy from ..course.origin import URL_PLACEHOLDER, Origin
+lazy from ..course.site import build
 
 Home = Annotated[str, typer.Option(help="URL of the Git repository that students install from and links point to.")]
 Ref = Annotated[str, typer.Option(help="Branch, tag or commit of --home. Default: its default branch.")]
@@ -52,12 +70,6 @@ def export(
     wheel: Wheel = "",
 ) -> None:
     """Create a student handout: instructions and notebooks without solutions."""
-    from ..course.grading import handout
-    from ..course.grading.otter import write_tests
-    from ..course.grading.parameters import read_parameters
-    from ..course.grading.roster import load_roster
-    from ..course.origin import URL_PLACEHOLDER, Origin
-
     lessons = lessons or []
     with plain_errors():
         origin = Origin(home, ref=ref, wheel=wheel)
@@ -108,9 +120,6 @@ def numbers(
     ] = None,
 ) -> None:
     """List the exercise parameters that an instructor can change."""
-    from ..course.grading.handout import write_new_files
-    from ..course.grading.parameters import find_parameterized_exercises, get_default_parameters
-
     with plain_errors():
         rows = [["exercise", "parameter", "default", "alternatives with --key", "notebook text"]]
         for id, exercise in find_parameterized_exercises().items():
@@ -150,8 +159,6 @@ def site(
     wheel: Wheel = "",
 ) -> None:
     """Build the lessons as an interactive static website that needs only a browser."""
-    from ..course.origin import Origin
-    from ..course.site import build
 
     def on_run(file: Path) -> None:
         typer.echo(f"Running {file.name}")
@@ -201,24 +208,6 @@ def grade(
 
     The exit code is 1 if a submission has no final grade: its author is in doubt, its grade is open or grading failed.
     """
-    from ..course.grading.confirmation import close_surpassed, confirm_grades
-    from ..course.grading.download import match_download
-    from ..course.grading.gradebook import Gradebook, lock_folder
-    from ..course.grading.parameters import read_parameters
-    from ..course.grading.records import StudentRecord
-    from ..course.grading.report import write_results, write_tables
-    from ..course.grading.results import ClassResults, finalize_results
-    from ..course.grading.roster import load_roster
-    from ..course.grading.runner import grade_download
-    from ..course.grading.sandbox import Limits
-    from ..course.grading.settings import Settings
-    from ..course.grading.summary import (
-        describe_matches,
-        describe_open_items,
-        describe_weekly_files,
-        describe_wrong_maximum,
-    )
-    from ..course.lesson import LESSONS
 
     def on_graded(record: StudentRecord, remaining: int) -> None:
         points = ", ".join(f"lesson {number}: {notebook.points} pt" for number, notebook in record.best.items())
@@ -276,7 +265,5 @@ def grade(
 
 def _echo_lines(lines: Iterable[str]) -> None:
     """Print lines that contain students' text, which must not control the terminal."""
-    from ..course.grading.text import to_printable
-
     for line in lines:
         typer.echo(to_printable(line))

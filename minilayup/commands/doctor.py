@@ -21,6 +21,7 @@ import torch
 from packaging.version import Version
 
 from .._version import __version__
+from ..data import load_fashion_mnist
 from ..experiments.comparison import format_count as pluralize
 from ..host.limits import count_usable_cores, read_available_memory
 from ..runtime.gpu.simulated import is_simulated
@@ -203,8 +204,6 @@ def check_environment() -> Finding:
 def check_data() -> Finding:
     """Check that the bundled Fashion-MNIST subset is present and intact."""
     try:
-        from ..data import load_fashion_mnist
-
         load_fashion_mnist()
     except Exception as error:  # Report any failure instead of crashing.
         text = f"The bundled Fashion-MNIST subset failed to load: {error}"

@@ -13,6 +13,7 @@ import typer
 
 from ..errors import ArgumentError
 from .common import plain_errors
+lazy from ..course.bundled import lesson_folder, shipped_notebooks
 
 
 def lab(
@@ -31,8 +32,6 @@ def lab(
     ] = False,
 ) -> None:
     """Open your own copy of the lessons in JupyterLab."""
-    from ..course.bundled import lesson_folder, shipped_notebooks
-
     notes: list[str] = []
 
     def on_note(note: str) -> None:

@@ -16,6 +16,7 @@ from ..experiments.paper.protocol import Protocol, Study
 from ..experiments.paper.rows import PROTOCOL, make_simulated_rows
 from ..experiments.paper.workloads import WORKLOADS, make_workload_rows
 from .common import output_folder, parse_devices, print_table
+lazy from ..display import plotting
 
 # The options that each preset accepts. Its other settings are fixed.
 PRESET_OPTIONS = {
@@ -84,8 +85,6 @@ def _run_paper(
 
 def _run_scale(out: Path, cache: Path, workers: int = max(scaling.WORKERS), **changes: Any) -> list[Path]:
     """Measure and draw the fastest method by condition, and the scaling up to ``workers`` workers."""
-    from ..display import plotting
-
     positive_int("workers", workers, at_least=2)
     study = Study(Protocol(**changes), cache)
     out = output_folder(out, "scale.json", "regimes.svg", "scaling.svg")

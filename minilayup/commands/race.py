@@ -12,6 +12,9 @@ from ..experiments.race.cpu_headroom import check_cpu_headroom
 from ..experiments.race.replay import encode_race
 from ..experiments.sweep import Sweep
 from .common import ENGINE_HELP, FASHION_MNIST_MODELS, Device, output_folder, parse_devices, plain_errors, print_table
+lazy from ..course.figures.replay import Replay
+lazy from ..experiments.race import report  # It imports matplotlib.
+lazy from ..experiments.race.report import render_paragraphs, render_tables
 
 PREVIEW_NOTE = (
     "The preview is a separate race of three methods on a small MLP, with its own learning rates and sample budget, "
@@ -42,8 +45,6 @@ def race(
 
     The methods are single-worker SGD, synchronous SGD, Hogwild!, PD-ASGD and LayUp.
     """
-    from ..experiments.race import report  # Deferred because it imports matplotlib.
-
     with plain_errors():
         out = output_folder(out, "results.json", "opening.json", "report.html")
         if workers is None:
@@ -108,9 +109,6 @@ def _run_preview(preview_race: Sweep) -> None:
 
 def render_preview(preview_race: Sweep) -> str:
     """Render the `minilayup race` preview as HTML for the report: an animated replay and the findings."""
-    from ..course.figures.replay import Replay
-    from ..experiments.race.report import render_paragraphs, render_tables
-
     if not preview_race.finished:
         return ""
     conditions = judge_race(preview_race)

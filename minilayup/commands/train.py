@@ -26,6 +26,7 @@ from .common import (
     parse_devices,
     plain_errors,
 )
+lazy from ..runtime.network.rendezvous import Ranks
 
 DEFAULT_SAMPLES = 200_000
 MODEL_HELP = (
@@ -92,8 +93,6 @@ def train(
     """Train a model with one method and print its learning curve."""
     with plain_errors():
         if workers is None and engine == "torchrun" and not has_one_thread(method):
-            from ..runtime.network.rendezvous import Ranks
-
             workers = Ranks.from_environment().ranks
         if samples is None and seconds is None:
             samples = DEFAULT_SAMPLES

@@ -10,12 +10,10 @@ import time
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import Generic, TypeVar
 
 import torch
 
 ThreadFunction = Callable[[], None]
-Item = TypeVar("Item")
 
 STUCK_SECONDS = 3.0  # Time for the threads to exit after an error, before a warning shows that error.
 DEADLOCK_MESSAGE = (
@@ -146,7 +144,7 @@ class ThreadGroup:
             warnings.warn(f"A thread is still running after {self.error!r}. Ctrl-C stops waiting for it.", stacklevel=1)
 
 
-class Queue(Generic[Item]):
+class Queue[Item]:
     """An unbounded FIFO queue. Iteration ends when it is empty and each of its ``producers`` has closed it."""
 
     def __init__(self, threads: ThreadGroup, producers: int) -> None:

@@ -10,6 +10,8 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
+lazy from markdown_it import MarkdownIt  # Every lesson imports this module, but none needs the parser.
+
 from ..errors import ArgumentError
 from .lesson import LESSONS
 from .notebook import serialize, source
@@ -117,7 +119,7 @@ def _select_uncommitted(paths: list[str]) -> set[str]:
         return set()
     try:
         output = subprocess.check_output(["git", "diff", "--name-only", "-z", "HEAD", "--", *paths], cwd=PACKAGE.parent)
-    except (OSError, subprocess.CalledProcessError):  # A container may lack Git, or not own the checkout.
+    except OSError, subprocess.CalledProcessError:  # A container may lack Git, or not own the checkout.
         return set(paths)
     return set(os.fsdecode(output).split("\0"))
 
@@ -183,8 +185,6 @@ def _redirect_links(path: str, content: bytes, paths: list[str]) -> bytes:
 
 def _redirect_markdown(path: str, text: str, paths: list[str]) -> str:
     """Point the links in the file ``path`` at the copies of their targets, which are added to ``paths``."""
-    from markdown_it import MarkdownIt  # Deferred because every lesson imports this module.
-
     # Code can look like a link. The parser reports no positions, so each candidate gets its position as its target.
     html = MarkdownIt().render(RELATIVE_LINK.sub(lambda link: f"[{link[1]}](position:{link.start()})", text))
     positions = set(re.findall(r'="position:(\d+)"', html))
@@ -207,8 +207,6 @@ def _redirect_markdown(path: str, text: str, paths: list[str]) -> str:
 
 def _add_anchors(page: str) -> str:
     """Give each heading the anchor that it has on GitHub, which the links use. JupyterLab derives another one."""
-    from markdown_it import MarkdownIt
-
     lines = page.split("\n")
     for token in MarkdownIt().parse(page):
         if token.type == "heading_open" and token.map:

@@ -39,7 +39,7 @@ if not getattr(importlib.util.find_spec("minilayup"), "origin", None):
     keep = [f"torch=={{torch.version}}" for torch in importlib.metadata.distributions(name="torch")][:1]
     command = [sys.executable, "-m", "pip", "install", *keep, f"minilayup[notebook] @ {{url}}"]
     if (done := subprocess.run(command, capture_output=True, text=True)).returncode:
-        raise RuntimeError(f"{{done.stdout}}{{done.stderr}}pip failed. Check the URL, and upgrade torch if it conflicts.")
+        raise RuntimeError(f"{{done.stdout}}{{done.stderr}}pip failed. Check the URL, or upgrade torch if it is old.")
     sys.modules.pop("minilayup", None)
     importlib.invalidate_caches()
     print("Installed minilayup.")"""

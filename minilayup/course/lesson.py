@@ -8,15 +8,14 @@ from collections.abc import Mapping
 from contextlib import nullcontext, redirect_stderr
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from importlib.metadata import version
 
 from .._version import __version__
 from ..errors import choose
 from .exercise import Exercise, Verdict
 from .resources import stored
-
-if TYPE_CHECKING:
-    from .hardware import Hardware
+lazy from .hardware import Hardware
 
 LESSONS = {
     "00": "start_here",
@@ -70,8 +69,6 @@ class Lesson:
 
     def __str__(self) -> str:
         """Describe the lesson, package versions and hardware, which may explain why a student's results differ."""
-        from importlib.metadata import version
-
         packages = ("torch", "matplotlib", "ipywidgets", "ipykernel")
         has_gil = sys._is_gil_enabled()
         versions = f"minilayup {__version__}, " + ", ".join(f"{name} {version(name)}" for name in packages)
@@ -86,8 +83,6 @@ class Lesson:
     @cached_property
     def hardware(self) -> Hardware:
         """This machine's devices, with methods for real runs. They are detected on first use."""
-        from .hardware import Hardware  # Deferred because it loads Matplotlib, which the checks do not need.
-
         return Hardware(fast=self.fast)
 
     def scaled(self, full: int, short: int) -> int:

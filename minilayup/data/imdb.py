@@ -9,6 +9,7 @@ from pathlib import Path
 
 import torch
 from torch import Tensor
+lazy from torchvision.datasets.utils import download_url
 
 from ..errors import DataError
 from .datasets import data_folder
@@ -68,8 +69,6 @@ def load_imdb(folder: str | Path | None = None, download: bool = False) -> tuple
 
 
 def _download(root: Path) -> None:
-    from torchvision.datasets.utils import download_url
-
     partial = root / f"{ARCHIVE}.part"  # An interrupted download must not pass for the archive.
     try:
         download_url(URL, root, partial.name, MD5)

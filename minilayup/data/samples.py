@@ -194,7 +194,7 @@ def to_labels(values: Any, count: int) -> Tensor | None:
     """Convert a 1-D sequence of ``count`` integers to an int64 CPU tensor. Return None for any other input."""
     try:
         tensor = torch.as_tensor(values).cpu()
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return None
     is_integer = not (tensor.is_floating_point() or tensor.is_complex() or tensor.dtype == torch.bool)
     return tensor.long() if is_integer and tensor.shape == (count,) else None

@@ -6,6 +6,9 @@ from contextlib import AbstractContextManager, nullcontext
 from threading import RLock
 from typing import Any
 
+lazy from IPython.display import display
+lazy from tqdm import tqdm
+
 from ..host.process_state import is_in_kernel
 
 LOG_INTERVAL = 30.0  # minimum seconds before the first log line and between lines
@@ -18,8 +21,6 @@ class _CellOutput:
     _handle: Any = None
 
     def write(self, text: str) -> None:
-        from IPython.display import display
-
         bundle = {"text/plain": text.strip()}
         if self._handle is None:
             self._handle = display(bundle, raw=True, display_id=True)
@@ -37,7 +38,6 @@ def progress_bar(total: float | None, unit: str, title: str = "", show: bool = T
         show: If False, return a disabled bar.
         initial: The count that was reached earlier, and so says nothing about the speed.
     """
-    from tqdm import tqdm
 
     class Bar(tqdm):  # type: ignore[misc]
         monitor_interval = 0  # tqdm's monitor thread would outlive the run

@@ -9,9 +9,10 @@ import math
 from collections.abc import Callable
 from inspect import signature
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+lazy from matplotlib.figure import Figure
 
 from ..display.json_output import format_json, machine_info, round_floats
 from ..host.process_state import preserve_torch_state
@@ -21,9 +22,8 @@ from ..tasks import fashion_mnist
 from .compare import best_rate
 from .comparison import COLUMN_LEGEND, Comparison, write_csv
 from .sweep import Sweep, sweep
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+lazy from ..display import plotting
+lazy from ..display.plotting import draw_curve
 
 WORKERS = 4
 BATCH = 32
@@ -127,10 +127,6 @@ def compare_baselines(
 
 def curves(found: Sweep) -> Figure:
     """Plot mean test accuracy against time on IID data, with one panel per method and one line per slowdown."""
-    from matplotlib.figure import Figure
-
-    from ..display.plotting import draw_curve
-
     reference = found.comparisons["IID, equal"]
     names = list(reference.results)
     columns = 4
@@ -179,8 +175,6 @@ def write(found: dict[str, Sweep], folder: Path) -> list[Path]:
 
 def _write_report(sweeps: dict[str, Sweep], folder: Path) -> list[Path]:
     """Write baselines.md and its plots, and return their paths."""
-    from ..display import plotting
-
     blocks = ["# Survey of data-parallel methods", *describe_setup()]
     paths = []
 

@@ -7,9 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import fmean, mode, stdev
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
+lazy from matplotlib import pyplot as plt
+lazy from matplotlib.axes import Axes
 
 from ..display.json_output import replace_non_finite, write_json
 from ..display.table import Table
@@ -18,11 +20,8 @@ from ..trainer.engines.in_process import Virtual
 from ..trainer.results.result import Result
 from ..trainer.resume import parse_engine
 from .significance import SIGNIFICANCE_LEVEL, Verdict, compare_with_best, estimate_ratio, log_time
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-
-    from .tuning import Configuration
+from .tuning import Configuration
+lazy from ..display.plotting import draw_curve
 
 # User code looks columns up by their headings, so reports explain the short headings instead of changing them.
 COLUMN_LEGEND = (
@@ -375,10 +374,6 @@ class Comparison:
 
     def plot(self, x: str = "samples", ax: Axes | None = None) -> Axes:
         """Plot each method's mean test score against "samples", "updates" or "seconds", shading the range of seeds."""
-        from matplotlib import pyplot as plt
-
-        from ..display.plotting import draw_curve
-
         first = self.first_run
         if ax is None:
             _, ax = plt.subplots(figsize=(6.4, 4))

@@ -42,7 +42,7 @@ def _move_to_disk(state: dict[str, Any]) -> dict[str, Any]:
                 torch.save(state, file)
                 file.seek(0)
                 state = torch.load(f"/dev/fd/{file.fileno()}", mmap=True, weights_only=False)
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             warn(
                 "The training state of finished runs stays in memory, because it cannot be written to "
                 f"{tempfile.gettempdir()}. Free some space there, or set TMPDIR to another folder."

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 import numpy as np
+lazy from scipy.special import stdtrit
+lazy from scipy.stats import studentized_range, ttest_rel  # The import takes a second.
 
 SIGNIFICANCE_LEVEL = 0.05
 
@@ -41,8 +43,6 @@ class Verdict:
 
 def half_width(deviation: float, seeds: int) -> float:
     """Return the half-width t · s / √n of a mean's 95% Student's t interval, for s = ``deviation``, n = ``seeds``."""
-    from scipy.special import stdtrit
-
     return float(stdtrit(seeds - 1, 0.975)) * deviation / math.sqrt(seeds)
 
 
@@ -81,8 +81,6 @@ def compare_with_best(values: Mapping[str, Sequence[float]], least: bool) -> tup
     Returns:
         The name of the best method, and the p-value of each other method.
     """
-    from scipy.stats import ttest_rel  # Deferred because the import takes a second.
-
     means = {name: statistics.fmean(per_seed) for name, per_seed in values.items()}
     select_best = min if least else max
     best = select_best(means, key=means.__getitem__)
@@ -114,6 +112,4 @@ def tukey_p_value(distance: float, groups: int, degrees_of_freedom: int) -> floa
     This is the probability that, among ``groups`` equally good methods, the best and worst means differ by more than
     ``distance`` standard errors.
     """
-    from scipy.stats import studentized_range
-
     return float(studentized_range.sf(distance, groups, degrees_of_freedom))

@@ -37,7 +37,7 @@ def make_profile(model: Model, forward: float | None, backward: float | None, la
     else:
         try:
             profile = np.array([[*row, 0] if len(row) == 3 else row for row in model], dtype=float)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             profile = np.empty((0, 0))
 
     if profile.shape[1:] != (4,) or not (np.isfinite(profile).all() and (profile >= 0).all() and profile[:, 0].any()):

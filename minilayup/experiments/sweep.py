@@ -8,7 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from matplotlib.figure import Figure
+lazy from matplotlib.ticker import LogLocator, NullFormatter
 
 from ..display.json_output import machine_info, replace_non_finite, write_json
 from ..display.table import Table
@@ -19,9 +22,7 @@ from .compare import COMPARE_DEFAULTS, Experiment, choose_defaults
 from .comparison import Comparison, format_count, format_times, write_csv
 from .options import keep_finished_runs, show_warnings_once
 from .significance import SIGNIFICANCE_LEVEL, Verdict, log_time
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+lazy from ..display.plotting import COLORS
 
 # Arguments that exclude each other. A condition that sets one replaces the shared value of all.
 ALTERNATIVES = ({"rule", "optimizer"}, {"samples", "epochs"}, {"lr", "rates", "configurations"})
@@ -90,11 +91,6 @@ class Sweep:
 
     def plot(self) -> Figure:
         """Plot each method's time to target score as mean and range over seeds, with one panel per condition."""
-        from matplotlib.figure import Figure
-        from matplotlib.ticker import LogLocator, NullFormatter
-
-        from ..display.plotting import COLORS
-
         names = self._list_methods()
         figure = Figure(figsize=(2.0 + 1.5 * len(self.comparisons), 2.0 + 0.22 * len(names)), layout="constrained")
         (panels,) = figure.subplots(1, len(self.comparisons), sharex=True, sharey=True, squeeze=False)

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -36,7 +36,6 @@ from .fingerprint import fingerprint
 from .offload import release_state
 from .parallel import load_in_pool, map_in_processes, save_for_pool
 
-Key = TypeVar("Key")
 Outcome = Result | Diverged
 CPU = torch.device("cpu")
 WARNING_CATEGORIES = {cls.__name__: cls for cls in (RuntimeWarning, FutureWarning, DeprecationWarning, ResourceWarning)}
@@ -201,7 +200,7 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
         yield index, _store(path, compute_entry(trials[index]))
 
 
-def run_groups(
+def run_groups[Key](
     groups: Mapping[Key, Sequence[Trial]],
     cache: str | Path | None,
     on_run_end: Callable[[], object] = lambda: None,

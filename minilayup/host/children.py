@@ -51,6 +51,6 @@ def is_running(pid: int) -> bool:
     """Return whether a process of this user exists. It need not be a child of the caller."""
     try:
         os.kill(pid, 0)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True

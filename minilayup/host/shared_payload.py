@@ -17,6 +17,7 @@ from multiprocessing.reduction import ForkingPickler
 from multiprocessing.util import Finalize
 from typing import Any
 from weakref import WeakKeyDictionary
+lazy from _posixshmem import shm_unlink  # type: ignore[import-not-found]  # Available only on Linux and macOS.
 
 import torch
 from torch import Tensor, nn
@@ -154,8 +155,6 @@ class ChildPickler(ForkingPickler):
 
 
 def _delete_file(name: str) -> None:
-    from _posixshmem import shm_unlink  # type: ignore[import-not-found]  # Available only on Linux and macOS.
-
     _OWNED_FILES.remove(name)
     shm_unlink(name)
 

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, Self
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -13,8 +13,6 @@ from ..rules import Rule
 from ..schedules import Schedule, resolve_schedule
 from ..weights.memory import Memory, is_compatible
 from .torch_optimizers import TorchOptimizers
-
-ContextT = TypeVar("ContextT", bound="Context")
 
 OPEN_CONTEXTS: list[Context] = []  # Other threads may change it during an iteration, which a set forbids.
 
@@ -37,7 +35,7 @@ class Context(ABC):
         """The ``torch.optim`` optimizers that ``optimizer=`` has passed or created."""
         return self.rule.optimizers if isinstance(self.rule, TorchOptimizers) else []
 
-    def __enter__(self: ContextT) -> ContextT:
+    def __enter__(self) -> Self:
         if self._was_entered:
             raise ArgumentError("This context has already been used. Create a new one.")
         parameters = set(self._model.parameters())

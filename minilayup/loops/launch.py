@@ -34,6 +34,7 @@ from ..host.spawning import (
     hide_main_module,
     suggest_startup_fixes,
 )
+lazy from ..runtime.network.rendezvous import Ranks  # It loads ZeroMQ.
 
 GRACE_SECONDS = 30.0  # Time for the ranks to save and exit after a signal, as in torchrun.
 POLL_SECONDS = 0.1  # A signal that reaches another thread is handled only when the main thread wakes up.
@@ -113,7 +114,7 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
         except ProcessExitedException as error:
             if not signals.received:
                 raise WorkerLost(f"{error}{suggest_startup_fixes(needs_main)}") from None
-        except (OSError, EOFError):
+        except OSError, EOFError:
             if not signals.received:  # Otherwise the signal has ended the forkserver while it was starting.
                 raise
         finally:
@@ -171,8 +172,6 @@ def _run_rank(
     fork_seed: int | None,
 ) -> None:
     """Set up a child process as torchrun would, call the user's function and save its return value."""
-    from ..runtime.network.rendezvous import Ranks  # Deferred because it loads ZeroMQ.
-
     if has_own_session:
         os.setsid()  # Otherwise Ctrl-C would arrive twice, from the terminal and the parent, and interrupt the save.
         if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # As in a background job of a shell script.

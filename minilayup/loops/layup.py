@@ -25,6 +25,11 @@ from ..weights.replica import device_of, trainable
 from .context import OPEN_CONTEXTS
 from .loop_checks import observe_ddp
 from .shared_epoch import SharedEpoch
+lazy from ..runtime.network.handshake import WEIGHT_ORDER  # The lazy imports load ZeroMQ.
+lazy from .backward_context import BackwardContext
+lazy from .peer_group import PeerGroup
+lazy from .state_gossip import StateGossip
+lazy from .step_context import StepContext
 
 _SEEDS = itertools.count()  # With one seed for all contexts, every epoch would draw the same peers.
 
@@ -137,13 +142,6 @@ class layup:
         max_layer_grad_norm: float | None = None,
         scaler: GradScaler | None = None,
     ) -> None:
-        # These imports are deferred because they load ZeroMQ.
-        from ..runtime.network.handshake import WEIGHT_ORDER
-        from .backward_context import BackwardContext
-        from .peer_group import PeerGroup
-        from .state_gossip import StateGossip
-        from .step_context import StepContext
-
         options: dict[str, Any] = {  # The options of the modes that update inside backward().
             "schedule": schedule,
             "batch_size": batch_size,

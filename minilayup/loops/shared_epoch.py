@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sized
 from itertools import islice, repeat, tee
 from operator import eq
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy
@@ -23,9 +23,7 @@ from tqdm import tqdm
 
 from ..errors import ArgumentError, positive_int
 from ..host.process_state import preserve_global_state
-
-if TYPE_CHECKING:
-    from .peer_group import PeerGroup
+lazy from .peer_group import PeerGroup
 
 Claim = tuple[int, int]  # The index of a batch within a shard, and that shard's rank.
 

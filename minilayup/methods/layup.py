@@ -4,7 +4,6 @@ import copy
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from .. import core
 from ..core.gossip import draw_peer
@@ -13,12 +12,9 @@ from ..gossip import EXCHANGES, Exchange
 from ..runtime.method import Method
 from ..runtime.run import Run
 from ..runtime.scheduling.threads import Program
-from ..topology import find_peers
+from ..topology import Topology, find_peers
 from ..weights.replica import Layer
 from .adapter import adapt
-
-if TYPE_CHECKING:
-    import networkx
 
 
 @dataclass(frozen=True)
@@ -59,7 +55,7 @@ class LayUp(Method):
     exchange: str | Exchange = "average"
     peer: str = "uniform"
     probability: float = 0.5
-    topology: str | networkx.Graph = "complete"
+    topology: Topology = "complete"
     draw: str = "batch"
     whole_model_update = False
 

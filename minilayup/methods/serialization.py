@@ -8,6 +8,7 @@ import dataclasses
 from typing import Any
 
 import numpy as np
+lazy import networkx
 
 from .. import rules
 from ..errors import ArgumentError, DataError
@@ -80,8 +81,6 @@ def deserialize(data: Any, argument: str) -> Any:
     if tag == "links":
         return dict(fields["items"])
     if tag == "graph":
-        import networkx
-
         graph = networkx.DiGraph() if fields["directed"] else networkx.Graph()
         graph.add_nodes_from(fields["nodes"])
         graph.add_edges_from(fields["edges"])

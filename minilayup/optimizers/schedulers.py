@@ -77,7 +77,7 @@ class Timeline:
             for scheduler in self._schedulers:
                 scheduler.step()
             self._record()
-        except (ValueError, IndexError, ZeroDivisionError):
+        except ValueError, IndexError, ZeroDivisionError:
             if self._total_steps is None or self._step < self._total_steps:
                 raise
             self._step -= 1

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
+lazy from torch.utils.flop_counter import FlopCounterMode  # It imports Triton.
 
 from ..errors import ArgumentError, choose
 from ..task import Task
@@ -113,8 +114,6 @@ class Flops:
 
 def count_flops(task: Task, model: nn.Module, data: Any, layers: str | list[str] = "module") -> Flops:
     """Count the FLOPs of training on the batch ``data``, using a copy of the model."""
-    from torch.utils.flop_counter import FlopCounterMode  # deferred because it imports Triton
-
     model = copy_model(model)
     with torch.random.fork_rng(devices=[]), FlopCounterMode(display=False) as forward:
         loss = task.loss(model, data)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -25,21 +25,19 @@ from ..weights.gradients import GradientTransform, LossScale
 from ..weights.hooks import Grads
 from ..weights.memory import Memory, count_bytes
 from ..weights.replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
+from .comm.collectives import Collectives, Steps
 from .comm.links import SERVER, Links
+from .comm.pending import Reduction
 from .comm.push import Push
 from .comm.transport import Transport
+from .costs import HostCosts
 from .model_state.tracking import ModelStates
 from .scheduling.budget import Batch, Budget, find_next_evaluation
 from .scheduling.queues import Queue
 from .scheduling.threads import Clock
+from .scheduling.trace import Trace
 from .traits import Traits
 from .view import NoLock, Observer, View
-
-if TYPE_CHECKING:  # The engine supplies the collectives and the trace.
-    from .comm.collectives import Collectives, MaybeTensor, Steps
-    from .comm.pending import Reduction
-    from .costs import HostCosts
-    from .scheduling.trace import Trace
 
 
 def _noop() -> None:
@@ -524,7 +522,7 @@ class Run:
     def record(self, kind: str, start: float) -> None:
         """Add the calling thread's communication from clock time ``start`` until now to the trace, if it is on."""
 
-    def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
+    def all_reduce[T: Tensor | None](self, worker: int, tensors: Sequence[T]) -> list[T]:
         """Return the mean of each tensor over all workers, blocking until all have called this.
 
         None counts as zeros. If all workers pass None for a tensor, its result is None.

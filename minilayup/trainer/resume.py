@@ -38,6 +38,7 @@ from .results.result import Result
 from .results.score import is_target_met
 from .torchrun.engine import Torchrun, report_startup_errors
 from .train import ENGINES, Engine, describe_run, get_engine_name, initialize_model, run_plan
+lazy from .torchrun.rejoin import assemble_saved_ranks  # It loads ZeroMQ.
 
 # The default timeouts before checkpoint format 3, and today's. An explicit patience=60 is stored without a fraction.
 OLD_TIMEOUTS = {
@@ -210,8 +211,6 @@ def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) ->
     """Average and score the replicas of a checkpoint in this process, without starting the method's threads."""
     _warn_about_doubt(state)
     if state["ranks"]:
-        from .torchrun.rejoin import assemble_saved_ranks  # Deferred because it loads ZeroMQ.
-
         assembly = assemble_saved_ranks(plan, state)
     else:
         assembly = Assembly(plan, VirtualClock() if settings["engine"].startswith("Virtual") else RealClock())

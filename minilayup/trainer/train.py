@@ -50,6 +50,7 @@ from .from_core import resolve_method
 from .results.evaluate import EvaluationCallback
 from .results.result import Result
 from .torchrun.engine import Torchrun, report_startup_errors
+lazy from .torchrun.rank import start_rank  # It loads ZeroMQ.
 
 Engine = Threads | Virtual | Processes | Torchrun
 ENGINES: dict[str, type[Engine]] = {
@@ -353,8 +354,6 @@ def run_plan(
 
     with _releasing_device_memory(plan), rng_lock, seeded(plan.seed, plan.devices):
         if isinstance(engine, Torchrun):
-            from .torchrun.rank import start_rank  # Deferred because it loads ZeroMQ.
-
             with start_rank(plan, engine, save_every, state) as runner:
                 result = run(runner.run_segment, group=runner)
         elif isinstance(engine, Processes):

@@ -16,7 +16,8 @@ from functools import cache
 from itertools import repeat
 from math import prod
 from types import TracebackType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
+lazy import fcntl  # Available only on Linux and macOS.
 
 import torch
 from torch import Tensor
@@ -27,8 +28,6 @@ from .copying import address
 
 CPU_CHUNK = 2**17  # Elements of a large layer to process at a time, so that temporaries stay in the CPU cache.
 SPARSE_FROM = 128  # Number of workers from which tables with an entry per pair of workers are not stored in full.
-
-Buffer = TypeVar("Buffer")
 
 
 class SparseCounters:
@@ -107,7 +106,7 @@ class Memory:
         self.buffers.append(tensor)
         return tensor
 
-    def exclude_from_checkpoints(self, buffer: Buffer) -> Buffer:
+    def exclude_from_checkpoints[Buffer](self, buffer: Buffer) -> Buffer:
         """Remove the latest allocation from ``buffers``, and return it. Processes still share it."""
         if self.buffers and self.buffers[-1] is buffer:  # A "meta" tensor was never recorded.
             self._excluded.append(self.buffers.pop())
@@ -257,8 +256,6 @@ class FileLock:
     """
 
     def __init__(self, path: str) -> None:
-        import fcntl  # Available only on Linux and macOS.
-
         self._lockf = fcntl.lockf
         self._exclusive = fcntl.LOCK_EX
         self._unlock = fcntl.LOCK_UN

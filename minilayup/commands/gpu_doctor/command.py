@@ -8,6 +8,7 @@ import typer
 from ...errors import ArgumentError
 from ..common import plain_errors
 from ..doctor import findings, report
+lazy from .diagnose import diagnose  # It imports the benchmarks.
 
 DEFAULT_OUT = Path("minilayup-gpu-report.json")
 DEFAULT_TIMEOUT = 90.0
@@ -30,8 +31,6 @@ def doctor(
                 raise ArgumentError("--out, --only and --timeout apply to the GPU checks. Add --gpu.")
             typer.echo(report(findings()))
             return
-
-        from .diagnose import diagnose  # Deferred because it imports the benchmarks.
 
         outcome = diagnose(out or DEFAULT_OUT, only=only, timeout=DEFAULT_TIMEOUT if timeout is None else timeout)
         if outcome.select("failed"):

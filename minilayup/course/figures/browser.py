@@ -99,7 +99,7 @@ def _read_preview(module: str) -> bytes | None:
     """Return the PNG preview of a figure's module, or None if there is none."""
     try:
         return (shipped_notebooks() / "figures" / f"{PREVIEWS[module]}.png").read_bytes()
-    except (KeyError, OSError, ArgumentError):
+    except KeyError, OSError, ArgumentError:
         return None
 
 

@@ -1,17 +1,13 @@
 """The speed at which randomized pairwise averaging reaches consensus on a graph, for exercise 08.3."""
 
 import math
-from typing import TYPE_CHECKING
 
 import numpy as np
 
-from ...topology import peers_of
-
-if TYPE_CHECKING:
-    import networkx
+from ...topology import Topology, peers_of
 
 
-def contraction(graph: str | networkx.Graph, workers: int) -> float:
+def contraction(graph: Topology, workers: int) -> float:
     """Return a bound on the expected factor by which one random pairwise average shrinks the replicas' variance.
 
     The bound is the second largest eigenvalue of the expected mixing matrix (Boyd et al. 2006).
@@ -24,7 +20,7 @@ def contraction(graph: str | networkx.Graph, workers: int) -> float:
     return float(np.linalg.eigvalsh(mean)[-2])
 
 
-def exchanges_to_agree(graph: str | networkx.Graph, workers: int, left: float = 0.01) -> float:
+def exchanges_to_agree(graph: Topology, workers: int, left: float = 0.01) -> float:
     """Return an upper bound on the pairwise averages per worker that shrink the consensus error to the share ``left``.
 
     The bound follows from `contraction`, and holds for the root mean square of the error over runs, from any initial

@@ -12,6 +12,7 @@ import html
 from typing import Any, NamedTuple
 
 from matplotlib.figure import Figure as Canvas
+lazy from IPython.display import display
 
 from ...display.plotting import get_pixel_width, render_png
 from ..chart import format_image
@@ -60,8 +61,6 @@ class SavedDisplay:
     """
 
     def __init__(self, widget: Any, script: str) -> None:
-        from IPython.display import display
-
         self._name = f"minilayup-widget-{widget.model_id}"
         self._script = f"<script>{{\n{script}\n}}</script>"
         widget.add_class(self._name)

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from matplotlib.figure import Figure as Canvas
+lazy import ipywidgets as w
 
 from ...display import plotting
 from ...errors import Diverged
@@ -40,8 +41,6 @@ class TrainingLab:
     """
 
     def __init__(self, create_method: Callable[..., Method], lr: float, samples: int = 12_800, **controls: Any) -> None:
-        import ipywidgets as w
-
         self.controls = controls | {"lr": w.SelectionSlider(options=RATES, value=lr, description="Learning rate")}
         self.runs: list[tuple[str, list[Point]]] = []
         self._create_method = create_method
@@ -97,8 +96,6 @@ class TrainingLab:
         self._plot.value = plotting.render_svg(self._canvas, "Training loss", prefix=f"m{self._plot.model_id}")
 
     def _ipython_display_(self) -> None:
-        import ipywidgets as w
-
         def on_click(_: object) -> None:
             button.disabled = True
             status.value = "Training…"

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
+lazy import fcntl  # Not available on Windows, where the rest of the package must still import.
 
 from ...errors import ArgumentError, warn
 from .records import StudentRecord, from_json
@@ -124,8 +125,6 @@ def check_format(file: Path, format: int) -> None:
 @contextmanager
 def lock_folder(folder: Path) -> Iterator[None]:
     """Keep other graders out of a grade book's folder, because they would overwrite each other's students."""
-    import fcntl  # Not available on Windows, where the rest of the package must still import.
-
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         try:

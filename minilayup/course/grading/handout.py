@@ -114,10 +114,7 @@ def write_new_files(folder: Path, files: Files) -> list[Path]:
 def _collect_files(lessons: Sequence[str], numbers: Numbers, origin: Origin, start: Path | None) -> Files:
     """Build all files of one handout in memory."""
     included = _list_notebooks(lessons)
-    files = {
-        file.name: _prepare_notebook(lesson, numbers, included, origin)
-        for lesson, file in included.items()
-    }
+    files = {file.name: _prepare_notebook(lesson, numbers, included, origin) for lesson, file in included.items()}
 
     instructions = format_instructions(origin) if start is None else read_text(start)
     files["START.md"] = instructions.encode()
@@ -134,11 +131,7 @@ def _list_notebooks(lessons: Sequence[str]) -> dict[str, Path]:
 
 
 def _prepare_notebook(
-    lesson: str,
-    numbers: Numbers,
-    included: dict[str, Path],
-    origin: Origin,
-    is_individual: bool = False
+    lesson: str, numbers: Numbers, included: dict[str, Path], origin: Origin, is_individual: bool = False
 ) -> bytes:
     """Return a lesson's notebook as students receive it."""
     file = included[lesson]

@@ -51,8 +51,8 @@ JupyterLab opens in your browser. Open a notebook on the left and run its cells 
 ## A hosted JupyterLab
 
 Each notebook also runs by itself on a server, such as your university's JupyterHub, if its kernel has Python 3.15.
-Upload the notebook and, if this folder has one, the `.whl` file. The notebook's first cell installs minilayup. To submit
-your work, download the `.ipynb` file from the *File* menu.
+Upload the notebook and, if this folder has one, the `.whl` file. The notebook's first cell installs minilayup.
+To submit your work, download the `.ipynb` file from the *File* menu.
 
 ## Grading
 

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Iterable
 from functools import lru_cache
 from statistics import multimode
-from typing import Generic, TypeVar
 
 from .text import drop_repeats
 
@@ -21,7 +20,6 @@ BASE_LETTERS = str.maketrans({"ł": "l", "ø": "o", "đ": "d", "ð": "d", "ı": 
 DIGRAPHS = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe", "å": "aa"})
 
 Words = tuple[str, ...]
-T = TypeVar("T")
 
 
 @lru_cache(maxsize=1 << 16)
@@ -48,7 +46,7 @@ def has_common_word(name: str, other: str) -> bool:
     return not set(split_plain_words(name)).isdisjoint(split_plain_words(other))
 
 
-class NameIndex(Generic[T]):
+class NameIndex[T]:
     """An index from names to students.
 
     Two names are equal if their words are in the same cyclic order, so "van der Meer, Jan" equals "Jan van der Meer",
@@ -119,6 +117,6 @@ def _make_keys(words: Words, is_query: bool) -> list[tuple[str, str]]:
     return [("words", " ".join(min(orders))), *((joined, "".join(order)) for order in orders)]
 
 
-def _look_up(index: dict[tuple[str, str], dict[T, None]], spellings: Iterable[Words]) -> list[T]:
+def _look_up[T](index: dict[tuple[str, str], dict[T, None]], spellings: Iterable[Words]) -> list[T]:
     keys = (key for words in spellings for key in _make_keys(words, is_query=True))
     return drop_repeats(student for key in keys for student in index.get(key, ()))

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from ...errors import ArgumentError
 
@@ -16,8 +15,6 @@ DELIMITERS = ",;\t|"
 HEADER_SEARCH_ROWS = 20  # Title rows may precede the header.
 # Control characters other than tab and newline, and the surrogates that stand for undecodable bytes in file names.
 UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -38,7 +35,7 @@ def to_printable(text: str) -> str:
     return UNPRINTABLE.sub("\ufffd", text)
 
 
-def drop_repeats(items: Iterable[T]) -> list[T]:
+def drop_repeats[T](items: Iterable[T]) -> list[T]:
     """Return the first occurrence of each item, in order."""
     return list(dict.fromkeys(items))
 

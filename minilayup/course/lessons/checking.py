@@ -141,7 +141,7 @@ def accepts_arguments(answer: Any, count: int) -> bool:
     """Return whether an answer can be called with ``count`` arguments."""
     try:
         inspect.signature(answer).bind(*range(count))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

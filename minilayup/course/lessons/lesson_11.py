@@ -105,7 +105,7 @@ def _evaluate(answer: Any, sequences: Tensor, batch_size: int) -> float:
     value = answer(model, sequences, batch_size)
     try:
         return float(value.detach() if isinstance(value, Tensor) else value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise Problem(f"a function that returns {value!r}", "Return the perplexity as one number.") from None
 
 

@@ -239,7 +239,7 @@ class ThreadMonitor:
                 try:
                     run()
                     self.block(lambda: thread in self._joined or thread not in self.lingering)
-                except (Aborted, SystemExit):
+                except Aborted, SystemExit:
                     pass
                 except BaseException as error:
                     self.fail(error)

@@ -286,7 +286,7 @@ def _has_output(code: str) -> bool:
     """Return whether a cell appears to produce output: it calls ``print`` or ends with an expression."""
     try:
         tree = ast.parse(code)
-    except (SyntaxError, ValueError):  # An IPython magic command.
+    except SyntaxError, ValueError:  # An IPython magic command.
         return True
     if tree.body and isinstance(tree.body[-1], ast.Expr):
         return True
@@ -297,7 +297,7 @@ def _create_figure(code: str) -> Living | None:
     """Create the figure that a cell displays, or return None unless it displays one with only literal arguments."""
     try:
         *statements, last = ast.parse(code).body
-    except (SyntaxError, ValueError):  # An IPython magic command or an empty cell.
+    except SyntaxError, ValueError:  # An IPython magic command or an empty cell.
         return None
 
     expression = last.value if isinstance(last, ast.Expr) else None

@@ -66,8 +66,8 @@ costs.</p>
 SHOWCASE_STATE = "LayUpTimeline slow=4"  # The lesson asks for a prediction about another slowdown.
 
 GLOSSARY_NOTICE = f'<p>The <a href="{GLOSSARY_PAGE}">glossary</a> defines the terms of the course.</p>\n'
-HOSTED_NOTICE = """<p>To work on a hosted JupyterLab instead, download a notebook from the top of its lesson, and upload it
-there. Its first cell installs minilayup, which needs Python 3.15.</p>
+HOSTED_NOTICE = """<p>To work on a hosted JupyterLab instead, download a notebook from the top of its lesson, and
+upload it there. Its first cell installs minilayup, which needs Python 3.15.</p>
 """
 
 

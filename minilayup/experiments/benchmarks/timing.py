@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from operator import truediv
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import torch
 from torch import nn
@@ -30,7 +30,6 @@ LR = 0.01
 BATCH_SIZES = {"mlp": 64, "cnn": 64, "gpt": 8}
 
 Direction = Literal["<=", ">="]
-T = TypeVar("T")
 Timed = Callable[[], float]  # Runs a workload and returns its duration in seconds.
 
 
@@ -72,7 +71,7 @@ class Unavailable(RuntimeError):
     """The error raised when a benchmark cannot run on this machine."""
 
 
-def alternate(workloads: Sequence[Callable[[], T]], rounds: int) -> list[list[T]]:
+def alternate[T](workloads: Sequence[Callable[[], T]], rounds: int) -> list[list[T]]:
     """Call each workload once per round, and return the measurements, indexed [workload][round].
 
     Each round reverses the order of the previous one, so that a change in machine load affects all workloads alike.
@@ -101,7 +100,7 @@ def ratios(ours: Timed, theirs: Timed, pairs: int) -> list[float]:
     return divide(*alternate([ours, theirs], pairs))
 
 
-def time_steps(step: Callable[[T], object], batches: Iterable[T]) -> float:
+def time_steps[T](step: Callable[[T], object], batches: Iterable[T]) -> float:
     """Call ``step`` on each batch and return the calling thread's CPU time in seconds."""
     start = time.thread_time()
     for batch in batches:
@@ -123,7 +122,7 @@ def train_steps(task: Task, method: Method, steps: int, batch_size: int, **optio
     )
 
 
-def run_in_thread(measure: Callable[[Clock], T]) -> T:
+def run_in_thread[T](measure: Callable[[Clock], T]) -> T:
     """Call ``measure(clock)`` in a thread of a new `RealClock`, which limits PyTorch to one intra-op thread."""
     clock = RealClock()
     results: list[T] = []

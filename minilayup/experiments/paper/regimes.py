@@ -1,15 +1,16 @@
 """Which method is fastest, by the severity of a straggler and the cost of communication."""
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from matplotlib.figure import Figure
+lazy from matplotlib.patches import Patch, Rectangle
 
 from ..options import expect_skipped_sends
 from .protocol import Study
 from .ratios import Ratio
 from .setting import BACKUP, EFFICIENT, LAYUP, ONE_WAY, OVERLAPPED, make_condition
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+lazy from ...display.plotting import COLORS
 
 SLOWDOWNS = (1.0, 4.0, 10.0)
 ALL_REDUCE_STEPS = (0.0, 0.5, 2.0)
@@ -48,11 +49,6 @@ def measure_regimes(study: Study) -> list[dict[str, Any]]:
 
 def plot_regimes(cells: list[dict[str, Any]]) -> Figure:
     """Draw the result of `measure_regimes` as a grid. A cell is hatched if no family has a clear lead."""
-    from matplotlib.figure import Figure
-    from matplotlib.patches import Patch, Rectangle
-
-    from ...display.plotting import COLORS
-
     family_of = {name: family for family, names in FAMILIES.items() for name in names}
     colors = dict(zip(FAMILIES, COLORS))
     figure = Figure(figsize=(7.6, 5.6), layout="constrained")

@@ -7,6 +7,7 @@ from statistics import fmean
 from typing import Any
 
 import torch
+lazy from torchvision.models import resnet50
 
 from ...errors import Diverged
 from ...gossip import Exchange, PushSum
@@ -129,8 +130,6 @@ def make_time_rows(study: Study) -> list[Row]:
 
 def profile_resnet50() -> Profile:
     """Return the layers of ResNet-50 on ImageNet's images, with times in proportion to their FLOPs."""
-    from torchvision.models import resnet50
-
     data = (torch.zeros(2, 3, 224, 224), torch.zeros(2, dtype=torch.long))
     return make_profile(Task(resnet50, data, data, classification_loss), 1.0, 2.0)
 

@@ -1,7 +1,10 @@
 """Throughput and drift from 2 to 1,024 virtual workers."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from matplotlib.figure import Figure
+lazy from matplotlib.ticker import PercentFormatter
 
 from ...errors import Diverged
 from ...methods import DDP, LayUp, LocalSGD, Method
@@ -9,9 +12,7 @@ from ...runtime.comm.links import Link
 from ..trials import Trial
 from .protocol import Study
 from .setting import STEP_SECONDS, get_bandwidth, get_task
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+lazy from ...display.plotting import draw_curve
 
 WORKERS = (2, 4, 16, 64, 256, 1024)
 STEPS = 8  # Per worker. The cost of a run grows with its number of workers.
@@ -54,11 +55,6 @@ def measure_scaling(study: Study, workers: Sequence[int]) -> list[dict[str, Any]
 
 def plot_scaling(points: list[dict[str, Any]]) -> Figure:
     """Draw the result of `measure_scaling`."""
-    from matplotlib.figure import Figure
-    from matplotlib.ticker import PercentFormatter
-
-    from ...display.plotting import draw_curve
-
     figure = Figure(figsize=(7.6, 3.4), layout="constrained")
     left, right = figure.subplots(1, 2)
     for index, name in enumerate(METHODS):

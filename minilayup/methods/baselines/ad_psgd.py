@@ -1,19 +1,15 @@
 """AD-PSGD: after computing each gradient, a worker averages its weights with those of a random neighbor."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from ...errors import positive_int
 from ...runtime.method import Method, create_programs, create_replicas
 from ...runtime.run import Run
 from ...runtime.scheduling.threads import Program
 from ...runtime.view import View
-from ...topology import find_peers
+from ...topology import Topology, find_peers
 from ...weights.hooks import Grads
 from ...weights.replica import Layer
-
-if TYPE_CHECKING:
-    import networkx
 
 
 @dataclass(frozen=True)
@@ -35,7 +31,7 @@ class ADPSGD(Method):
     """
 
     workers: int = 2
-    topology: str | networkx.Graph = "complete"
+    topology: Topology = "complete"
 
     def __post_init__(self) -> None:
         positive_int("workers", self.workers)

@@ -3,7 +3,7 @@
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -13,10 +13,8 @@ from ...runtime.gpu.streams import TensorHandoff, is_gpu
 from ...runtime.run import Run
 from ...runtime.scheduling.budget import Batch
 
-Item = TypeVar("Item")
 
-
-def hand_off(run: Run, item: Item) -> Callable[[], Item]:
+def hand_off[Item](run: Run, item: Item) -> Callable[[], Item]:
     """Return a function with which another block gets an item's tensors, on its device and in order on its stream."""
     if not is_gpu(run.device(0)):
         return lambda: item

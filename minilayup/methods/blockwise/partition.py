@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from torch import Tensor, nn
+lazy from torchvision.models import ResNet  # The import takes about a second.
 
 from ...errors import ArgumentError, positive_int
 from ...weights.replica import trainable
@@ -28,8 +29,6 @@ def sequential_modules(model: nn.Module) -> list[nn.Module]:
         return modules
     if isinstance(model, nn.Sequential):
         return list(_flatten_sequential(model))
-
-    from torchvision.models import ResNet  # Imported lazily because it takes about a second.
 
     if isinstance(model, ResNet):
         stem = [model.conv1, model.bn1, model.relu, model.maxpool]

@@ -6,7 +6,7 @@ In a round, every worker trains on the same number of batches. `Collectives` ser
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -29,7 +29,6 @@ DTYPES = (
 )
 MAX_DIMS = 10  # the length to which tensor shapes are padded for sending
 
-MaybeTensor = TypeVar("MaybeTensor", bound="Tensor | None")
 Steps = Callable[[int], int]  # maps the samples trained before a round to the steps per worker in that round
 
 
@@ -114,7 +113,7 @@ class Collectives:
                 del self._open_reductions[key]
         return reduction
 
-    def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
+    def all_reduce[T: Tensor | None](self, worker: int, tensors: Sequence[T]) -> list[T]:
         """Return the mean of each tensor over all workers, summed in worker order.
 
         A None entry counts as zeros. The result is None where every worker passed None.
@@ -213,7 +212,7 @@ class ProcessGroupCollectives(PollingCollectives):
         self.count_all_reduce(worker, count_bytes(tensors))
         return GroupReduction([tensor for tensor in tensors if tensor is not None], self._workers)
 
-    def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
+    def all_reduce[T: Tensor | None](self, worker: int, tensors: Sequence[T]) -> list[T]:
         """Return the mean of each tensor over all ranks, summed in ring order.
 
         A None entry counts as zeros. The result is None where every rank passed None.

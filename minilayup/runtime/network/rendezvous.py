@@ -91,7 +91,7 @@ class Ranks:
                 address=os.environ["MASTER_ADDR"],
                 port=int(os.environ["MASTER_PORT"]),
             )
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise ArgumentError(
                 "RANK, WORLD_SIZE, MASTER_ADDR or MASTER_PORT is missing or invalid. Launch with torchrun, for example "
                 "'torchrun --nproc-per-node 2 -m minilayup train layup --engine torchrun'. "

@@ -4,10 +4,9 @@ import threading
 from collections.abc import Callable
 
 from ...core import threads as core
-from ...core.threads import Item
 
 
-class Queue(core.Queue[Item]):
+class Queue[Item](core.Queue[Item]):
     """A `minilayup.core.threads.Queue` between the threads of a `Clock`, which reports its length."""
 
     def __len__(self) -> int:

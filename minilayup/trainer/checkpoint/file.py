@@ -313,7 +313,7 @@ def _lock(file: BinaryIO, wait: bool) -> bool:
         import fcntl  # Available on Linux and macOS.
 
         fcntl.flock(file, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (ImportError, OSError):
+    except ImportError, OSError:
         return False
     return True
 

@@ -107,7 +107,7 @@ def run_in_processes(engine: Processes, segment: Segment) -> Evaluator:
                 payload = SharedPayload(worker_plan)
                 pool.start_processes(context, payload, blocks, segment)
             pool.wait_until_ready(segment)
-        except (WorkerLost, OSError, EOFError):
+        except WorkerLost, OSError, EOFError:
             # A signal to the process group kills the fork server and the workers that have no handler yet.
             if not segment.stopped:
                 raise

@@ -200,7 +200,7 @@ class WorkerPool:
     def _receive(self, rank: int) -> None:
         try:
             message = self._pipes[rank].recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             with START_LOCK:
                 self._processes[rank].join(EXIT_TIMEOUT)
             self._mark_exited(rank)

@@ -3,14 +3,13 @@
 from typing import Any
 
 from torch.utils._python_dispatch import TorchDispatchMode
+lazy from torch.utils.flop_counter import flop_registry  # It loads Triton.
 
 
 class ThreadFlopCounter(TorchDispatchMode):
     """A FLOP counter for the calling thread only. PyTorch's ``FlopCounterMode`` hooks the modules of all threads."""
 
     def __init__(self) -> None:
-        from torch.utils.flop_counter import flop_registry  # Imported lazily because it loads Triton.
-
         super().__init__()  # type: ignore[no-untyped-call]
         self.total = 0
         self._formulas = flop_registry

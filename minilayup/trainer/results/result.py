@@ -6,9 +6,11 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import nn
+lazy from matplotlib import pyplot as plt
+lazy from matplotlib.axes import Axes
 
 from ...display.json_output import replace_non_finite, write_json
 from ...errors import ArgumentError, choose, positive_int, warn
@@ -17,9 +19,6 @@ from ...runtime.scheduling.trace import Trace
 from ..checkpoint.doubt import describe_split, read_existing, write_with_doubt
 from ..checkpoint.single_rank import write_single_rank
 from .score import is_target_met
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
 
 AXES = ("samples", "updates", "seconds")
 
@@ -252,8 +251,6 @@ class Result:
 
     def plot(self, x: str = "samples", ax: Axes | None = None) -> Axes:
         """Plot the test score against "samples", "updates" or "seconds", and return the Matplotlib axes."""
-        from matplotlib import pyplot as plt
-
         ax = ax or plt.subplots()[1]
         xs, ys = self.curve(x)
         ax.plot(xs, ys, marker="o", label=self.method)

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from ...errors import ArgumentError, DataError, number
+lazy from ...runtime.network.handshake import announce_error  # It loads ZeroMQ.
 
 
 @dataclass(frozen=True)
@@ -55,7 +56,5 @@ def report_startup_errors() -> Iterator[None]:
         yield
     except (ArgumentError, DataError) as error:
         if os.environ.get("WORLD_SIZE", "1") != "1":
-            from ...runtime.network.handshake import announce_error  # Deferred because it loads ZeroMQ.
-
             announce_error(error)
         raise

@@ -52,9 +52,7 @@ def test_gpu_without_kernels_is_rejected_and_not_listed(monkeypatch):
         raise RuntimeError("CUDA error: no kernel image is available for execution on the device\nCompile with …")
 
     monkeypatch.setattr(torch, "ones", fake_ones)
-    with pytest.raises(
-        ArgumentError, match=r"'cuda:1' cannot be used .*no kernels.*Turing.*another GPU.*'cpu'"
-    ):
+    with pytest.raises(ArgumentError, match=r"'cuda:1' cannot be used .*no kernels.*Turing.*another GPU.*'cpu'"):
         check_devices(["cuda:1"], virtual=False)
 
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available: torch.device("cuda"))
