@@ -12,6 +12,7 @@ import re
 import sys
 import sysconfig
 import time
+import zlib
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from functools import cache, partial
@@ -278,10 +279,19 @@ def read() -> dict[Setting, Run]:
     return {Setting(*(row.pop(field) for field in Setting._fields)): row for row in rows}
 
 
+def check_text() -> Run:
+    """Return the checksum of the GPT's text, which depends on the Python version. Exit if stored runs have another."""
+    checksum = zlib.crc32(load_workload("GPT").train[0].contiguous().numpy())
+    if any(run.get("text") != checksum for setting, run in read().items() if setting.workload == "GPT"):
+        sys.exit(f"The GPT's runs in {RESULTS} have used another Python's standard library. Delete them first.")
+    return {"text": checksum}
+
+
 def measure(setting: Setting) -> Run:
     """Return a stored run, after training and storing it if it is missing."""
     if setting not in read():
-        run = simulate(setting) if setting.method in SIMULATED else launch(setting)
+        text = check_text() if setting.workload == "GPT" else {}
+        run = text | (simulate(setting) if setting.method in SIMULATED else launch(setting))
         print(*setting, run, flush=True)
         rows = [json.dumps(key._asdict() | value) for key, value in sorted((read() | {setting: run}).items())]
         temporary = RESULTS.with_name(f".{RESULTS.name}")

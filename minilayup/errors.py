@@ -6,6 +6,7 @@ import math
 import re
 import threading
 import warnings
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import wraps
@@ -114,6 +115,11 @@ def check_type(what: str, given: object, wanted: Any, example: str) -> None:
     raise ArgumentError(f"{what}={given!r} {problem}. Pass {example}.")
 
 
+def get_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a function's signature without evaluating its annotations, which may use undefined names."""
+    return inspect.signature(function, annotation_format=Format.STRING)
+
+
 def answering[**P, R](instead: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Return a decorator that rejects unexpected keyword arguments with a suggested fix.
 
@@ -126,7 +132,7 @@ def answering[**P, R](instead: Mapping[str, str]) -> Callable[[Callable[P, R]], 
     """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
-        parameters = list(inspect.signature(function).parameters)
+        parameters = list(get_signature(function).parameters)
 
         @wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:

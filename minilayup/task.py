@@ -1,7 +1,6 @@
 """`Task`: a model, its training and test data, and a loss."""
 
 import copy
-import inspect
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -16,7 +15,7 @@ from torch.utils.data import DataLoader
 from .data.batches import tensors
 from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data
-from .errors import ArgumentError, number, warn
+from .errors import ArgumentError, get_signature, number, warn
 from .host.process_state import RNG_LOCK, preserve_global_state
 from .weights.copying import check_untied, copy_model, keep_on_gpu
 from .weights.modes import call_train, enter_training_mode
@@ -63,6 +62,8 @@ class Task:
         collate_fn: Function that merges Dataset items into a batch, as in a `DataLoader`. Default:
             `torch.utils.data.default_collate`. It also applies to the test data, unless they are a `DataLoader` or
             already have the form of a batch, such as ``(xs, ys)``.
+        data_hash: Identifier of data that can differ between installations, or an empty string. Results and
+            checkpoints record it, so that runs on different data are not mixed.
         recipe: Name and arguments of a built-in task, from which `resume` rebuilds it. None for a custom task and
             for a copy made with `dataclasses.replace`.
 
@@ -79,6 +80,7 @@ class Task:
     skew: float = 0.0
     augment: Callable[[Any, int, int], Any] | None = None
     collate_fn: Callable[[list[Any]], Any] | None = None
+    data_hash: str = field(default="", repr=False)
     recipe: dict[str, Any] | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -159,7 +161,7 @@ class ModelMaker:
             )
 
         try:
-            inspect.signature(self.source).bind()
+            get_signature(self.source).bind()
         except TypeError as error:
             raise ArgumentError(
                 f"model={self.source!r} cannot be called without arguments ({error}). "
@@ -294,7 +296,7 @@ def _check_augment(augment: Any) -> None:
     try:
         if isinstance(augment, nn.Module):
             raise TypeError("a transform module takes images")
-        inspect.signature(augment).bind(None, 0, 0)
+        get_signature(augment).bind(None, 0, 0)
     except TypeError as error:
         raise ArgumentError(
             f"augment={augment!r} cannot be called as augment(batch, seed, index): {error}. "

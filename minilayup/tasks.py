@@ -6,6 +6,7 @@ Example::
     custom = Task(lambda: mlp(64), (train_x, train_y), (test_x, test_y), classification_loss)
 """
 
+import hashlib
 import inspect
 from collections.abc import Callable, Iterable
 from functools import partial, wraps
@@ -249,18 +250,27 @@ def imdb(model: str = "lstm", skew: float = 0.0, folder: str | Path | None = Non
 def python_source(model: str = "gpt", skew: float = 0.0) -> Task:
     """Create a character-level language modeling task on Python's standard library. It needs no download.
 
-    A sample is 64 characters plus the next one. There are 4,375 training samples, and 571 test samples from other
-    files. `Result.perplexity` gives exp(test loss).
+    A sample is 64 characters plus the next one. Python 3.15.1 gives 4,453 training samples, and 526 test samples from
+    other files. `Result.perplexity` gives exp(test loss).
 
-    The text is identical on all machines with the same Python version, and across Python 3.10 to 3.13. If a later
-    version changes these files, its losses will not be comparable.
+    Any release of Python may change the text, and with it the losses. A run therefore records a hash of the text as
+    ``result.settings["data_hash"]``, and is comparable only to runs with the same one.
 
     Args:
         model: "gpt" (4 blocks, width 128) or "small-gpt" (2 blocks, width 32).
         skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by source file).
     """
     train, test = load_python_source()
-    return Task(_get_gpt_factory(model), train, test, language_model_loss, name=f"Python source, {model}", skew=skew)
+    characters = torch.cat([train[0], test[0]])
+    return Task(
+        model=_get_gpt_factory(model),
+        train=train,
+        test=test,
+        loss=language_model_loss,
+        name=f"Python source, {model}",
+        skew=skew,
+        data_hash=hashlib.sha256(characters.numpy().data).hexdigest()[:12],
+    )
 
 
 @_record_recipe("shakespeare")

@@ -224,6 +224,7 @@ def main(quick: bool) -> None:
                 "tuning_seed": TUNING_SEED,
                 "seeds": seeds,
                 "clock": repr(ENGINE),
+                "data_hash": CASES["gpt"].task.data_hash,
                 "machine": machine_info(),
             },
             **{case: compare(case, tune(case), seeds) for case in CASES},

@@ -26,8 +26,7 @@ FASHION_MNIST_STD = 0.35401
 WINDOW = 64  # Context length: the number of characters to predict in each text sample.
 CHARACTERS = 128  # Vocabulary size: the ASCII characters.
 
-# These standard library files are identical in Python 3.10.13, 3.11.7, 3.12.1 and 3.13.0, so losses are comparable
-# across those versions. No test file belongs to a package in the training set.
+# Files of the standard library. No test file belongs to a package in the training set.
 PYTHON_TRAIN = (
     "difflib",
     "optparse",
@@ -177,7 +176,7 @@ def windows(texts: Sequence[str]) -> tuple[Tensor, Tensor]:
 
 
 def load_python_source() -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
-    """Load source files of Python's standard library: 280,000 characters for training and 36,000 for testing.
+    """Load source files of Python's standard library: about 285,000 characters to train on and 36,000 to test.
 
     Returns:
         The training and test sets, each as character codes (uint8 [N, 65]) and file indices (int64 [N]).

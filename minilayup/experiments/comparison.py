@@ -78,7 +78,17 @@ class Comparison:
 
     @property
     def completed(self) -> dict[str, list[Result]]:
-        """The entries of ``results`` that have at least one finished run."""
+        """The entries of ``results`` that have at least one finished run.
+
+        Raises:
+            ArgumentError: If the runs have used different data.
+        """
+        hashes = {run.settings.get("data_hash") for runs in self.results.values() for run in runs}
+        if len(hashes) > 1:
+            raise ArgumentError(
+                f"The runs have used different data (data_hash {' and '.join(sorted(map(repr, hashes)))}), so their "
+                "scores are not comparable. Repeat them with one task."
+            )
         return {name: runs for name, runs in self.results.items() if runs}
 
     @property
@@ -136,7 +146,7 @@ class Comparison:
         """
         seeds = {name: sorted(run.settings["seed"] for run in runs) for name, runs in self.results.items()}
         all_seeds = sorted(set().union(*seeds.values()))
-        eligible = [name for name in self.results if seeds[name] == all_seeds]
+        eligible = [name for name in self.completed if seeds[name] == all_seeds]
         if len(all_seeds) < 2 or len(eligible) < 2 or any(map(self.has_upper_bound, self.results)):
             return {}
 

@@ -22,7 +22,7 @@ from ..task import Task
 from ..weights.replica import get_frozen_parameters
 from . import validation
 from .checkpoint.frozen import LazyState, defer_frozen_weights
-from .checkpoint.restart import get_saved_settings, is_budget_spent, read_run
+from .checkpoint.restart import get_saved_settings, is_budget_spent, match_data, read_run
 from .checkpoint.weights import build_state_dict, describe_model, restore_frozen_weights
 from .config.devices import select_devices
 from .config.plan import Plan
@@ -111,8 +111,8 @@ def resume(
 
     Raises:
         DataError: If the file is missing, corrupt or not a checkpoint, or does not match the model. Also if the
-            task has other frozen weights and the file with the original ones is missing, or if ``save`` cannot be
-            written. Raised before training starts.
+            task has other frozen weights and the file with the original ones is missing, if training would continue
+            with another `Task.data_hash`, or if ``save`` cannot be written. Raised before training starts.
         ArgumentError: If a custom object was not passed again, the devices are unavailable, or a new sample or time
             limit has already been reached.
     """
@@ -144,6 +144,7 @@ def resume(
 
     model = initialize_model(task, config["seed"], torch_devices, state=state)
     with report_startup_errors():
+        task = match_data(task, state, path, is_read_only)
         restore_frozen_weights(model, path, state)
     rule = _resolve_rule(config, task, model, method, rule=rule, optimizer=optimizer, scheduler=scheduler)
     overrides = {"method": method, "rule": rule, "schedule": schedule, "on_evaluation": on_evaluation}

@@ -33,6 +33,7 @@ from .checkpoint.restart import (
     get_saved_settings,
     get_scheduled_samples,
     is_budget_spent,
+    match_data,
     prepare_restart,
 )
 from .checkpoint.weights import restore_frozen_weights
@@ -208,6 +209,7 @@ def train(
     model = initialize_model(task, seed, torch_devices, is_default_device=devices is None, state=state)
     if state is not None:
         with reporting_errors():
+            task = match_data(task, state, str(save), is_read_only=False)
             restore_frozen_weights(model, str(save), state)
     optimizer_arguments: dict[str, Any] = {
         "rule": rule,

@@ -192,3 +192,18 @@ def test_converged_run_resumes_from_its_checkpoint_and_is_stored_once(tmp_path, 
     monkeypatch.delattr(lu, "launch")
     from_ddp_cifar10.run_own_loop(data, data)
     assert study.read() == stored
+
+
+def test_runs_of_the_gpt_on_two_texts_are_never_stored_together(tmp_path, monkeypatch):
+    monkeypatch.setattr(guide_runs, "RESULTS", tmp_path / "runs.json")
+    monkeypatch.setattr(guide_runs, "launch", lambda setting: {"loss": 1.0})
+    text = torch.arange(8)
+    monkeypatch.setattr(guide_runs, "load_workload", lambda name: SimpleNamespace(train=[text]))
+    setting = Setting("GPT", "DDP", ranks=2, lr=0.1, weight_decay=0.0, steps=1)
+    guide_runs.measure(setting)
+    guide_runs.measure(setting._replace(seed=1))
+
+    text += 1
+    with pytest.raises(SystemExit, match="another Python"):
+        guide_runs.measure(setting._replace(seed=2))
+    assert len(guide_runs.read()) == 2

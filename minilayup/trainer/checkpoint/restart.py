@@ -3,11 +3,13 @@
 import math
 import os
 import re
+from copy import copy
 from pathlib import Path
 from typing import Any
 
-from ...errors import ArgumentError, DataError
+from ...errors import ArgumentError, DataError, warn
 from ...methods.serialization import CUSTOM_TAG
+from ...task import Task
 from ..config.plan import Plan
 from ..config.serialization import serialize_plan
 from .file import read
@@ -16,6 +18,7 @@ STOPPING_CONDITIONS = ("samples", "seconds", "target")
 # The evaluation interval derives from the stopping conditions.
 MAY_CHANGE = (*STOPPING_CONDITIONS, "every", "devices")
 DATA_LOCATION = {"root", "download"}  # Arguments of built-in tasks. A restarted job may have another scratch folder.
+UNKNOWN_DATA = "unknown"  # The `Task.data_hash` of a run whose scores may come from different data.
 
 
 def read_run(path: str | Path) -> dict[str, Any]:
@@ -29,6 +32,29 @@ def read_run(path: str | Path) -> dict[str, Any]:
 def find_checkpoint(path: str | Path) -> dict[str, Any] | None:
     """Return the checkpoint for ``train(resume=True)``, or None if the file does not exist yet."""
     return read_run(path) if os.path.exists(os.path.expanduser(path)) else None
+
+
+def match_data(task: Task, state: dict[str, Any], path: str | Path, is_read_only: bool) -> Task:
+    """Return the task that continues a checkpoint. Its hash is `UNKNOWN_DATA` unless both have the same data.
+
+    Raises:
+        DataError: If training would continue on data that are known to differ.
+    """
+    saved = state["what"].get("data_hash", UNKNOWN_DATA)  # Releases before 0.15 recorded none.
+    if task.data_hash in ("", saved):
+        return task
+    if saved != UNKNOWN_DATA and not is_read_only:
+        raise DataError(
+            f"{path} was trained on other data than '{task.name}' has here (hash {saved}, now {task.data_hash}). "
+            "Resume it in the installation that wrote it, or read its model with resume(path, samples=0)."
+        )
+    warn(
+        f"{path} may have been trained on other data than '{task.name}' has here. New scores use the current data, so "
+        f"they are not comparable to its earlier ones, and the result has data_hash={UNKNOWN_DATA!r}."
+    )
+    task = copy(task)  # Unlike `replace`, this keeps the recipe.
+    task.data_hash = UNKNOWN_DATA
+    return task
 
 
 def get_scheduled_samples(state: dict[str, Any] | None, samples: int | None) -> int | None:

@@ -25,6 +25,7 @@ def serialize_plan(plan: Plan) -> dict[str, Any]:
         "slow": [[key, float(factor)] for key, factor in plan.slow.items()],
         "task": plan.task.recipe,
         "task_name": plan.task.name,
+        **_describe_data(plan.task),
         "optimizer_arguments": plan.optimizer_arguments,
     }
 
@@ -90,7 +91,12 @@ def summarize_plan(plan: Plan) -> dict[str, Any]:
         else {str(key): factor for key, factor in plan.slow.items()},
         "link": repr(plan.link),
         "skew": plan.task.skew,
+        **_describe_data(plan.task),
     }
+
+
+def _describe_data(task: Task) -> dict[str, str]:
+    return {"data_hash": task.data_hash} if task.data_hash else {}
 
 
 def make_task(recipe: dict[str, Any] | None, name: str) -> Task:

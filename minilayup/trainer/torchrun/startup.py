@@ -70,6 +70,7 @@ def describe_shared_settings(plan: Plan, save_every: int | None, state: dict[str
         "autocast=": repr(plan.autocast == "float16"),  # Scaled and unscaled gradients cannot be averaged.
         "budget, batch size or seed": repr(scalars),
         "task": repr(plan.task.recipe or plan.task.name),
+        "hash of the task's data": repr(plan.task.data_hash),
         "number of training samples": str(len(plan.task.train)),
         WEIGHT_ORDER: repr([name for name, _ in (*plan.model.named_parameters(), *plan.model.named_buffers())]),
     }
