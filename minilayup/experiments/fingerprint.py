@@ -81,7 +81,9 @@ class _Hasher:
 
     def add(self, value: Any) -> None:
         kind = type(value)
-        if kind in SCALARS:
+        if kind is types.LazyImportType:  # Its first use replaces it, which must not change the hash.
+            self.add(_resolve(value))
+        elif kind in SCALARS:
             self._write(value)
         elif kind is str or isinstance(value, PurePath):
             # Code can read a file or an environment variable by this name.
@@ -113,6 +115,13 @@ class _Hasher:
             self.add(key)
             self.add(item)
             self.path.pop()
+
+
+def _resolve(lazy_import: types.LazyImportType) -> Any:
+    try:
+        return lazy_import.resolve()
+    except ImportError:  # An optional dependency. Installing it changes the hash.
+        return None
 
 
 def _get_contents(value: Any) -> Any:

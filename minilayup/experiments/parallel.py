@@ -49,10 +49,7 @@ def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterato
         for future in iter_completed(indices):
             yield indices[future], future.result()
     finally:
-        # `shutdown` would wait for running jobs, and `terminate_workers` needs Python 3.14.
-        for process in list(pool._processes.values()):
-            process.terminate()
-        pool.shutdown(cancel_futures=True)
+        pool.terminate_workers()  # `shutdown` would wait for running jobs.
 
 
 def save_for_pool(value: Any, path: Path) -> None:

@@ -1,12 +1,13 @@
 """Pickling of the code inside a model or a loss: local functions, tensor hooks and compiled modules."""
 
+import copyreg
 import inspect
 import io
 import os
 import pickle
 import sys
 from dataclasses import dataclass
-from types import CellType, FunctionType, ModuleType
+from types import CellType, FunctionType, LazyImportType, ModuleType
 from typing import Any
 
 import cloudpickle
@@ -75,6 +76,14 @@ class _GlobalsOf:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return vars, (self.module,)
+
+
+def _identity(value: Any) -> Any:
+    return value
+
+
+# cloudpickle copies a function with its global variables, and fails on a `lazy import` that has not been used yet.
+copyreg.pickle(LazyImportType, lambda name: (_identity, (name.resolve(),)))
 
 
 def is_script_importable() -> bool:

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from ..errors import ArgumentError, number
+from ..errors import ArgumentError, get_signature, number
 from .describe import describe, fingerprint
 from .state import pack_state
 
@@ -117,7 +117,7 @@ def get_attributes(optimizer: Optimizer) -> dict[str, Any]:
 def get_arguments(factory: Any) -> Mapping[str, inspect.Parameter]:
     """Return the arguments of a user's class or function, and report a misspelled keyword of a `partial`."""
     try:
-        return inspect.signature(factory).parameters
+        return get_signature(factory).parameters
     except ValueError as error:
         raise ArgumentError(f"{factory!r} cannot be called: {error.__cause__ or error}. Check its arguments.") from None
 
@@ -164,7 +164,7 @@ def _check_is_self_contained(optimizer: Optimizer) -> None:
     """Reject an optimizer whose step depends on something that a `Blueprint` would lose."""
     cls = type(optimizer)
     try:
-        inspect.signature(cls.step).bind(optimizer)
+        get_signature(cls.step).bind(optimizer)
     except TypeError as error:
         raise cannot_split(cls, f"needs a closure or another input from the whole model in step() ({error})") from None
 

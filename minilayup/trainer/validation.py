@@ -4,7 +4,6 @@ Every function here raises `ArgumentError` for invalid input. The ``resolve_*`` 
 return the value to use. The checks of models, losses and data are in `minilayup.trainer.checks.preflight`.
 """
 
-import inspect
 import math
 import os
 from collections.abc import Callable, Mapping
@@ -15,7 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..errors import ArgumentError, check_type, choose, number, positive_int, warn
+from ..errors import ArgumentError, check_type, choose, get_signature, number, positive_int, warn
 from ..methods.baselines.backup_sgd import BackupSGD
 from ..methods.baselines.ddp import DDP
 from ..methods.pd_asgd import PDASGD
@@ -132,7 +131,7 @@ def check_callback(on_evaluation: Any) -> None:
         return
     check_type("on_evaluation", on_evaluation, Callable, "a function that takes (point, model)")
     try:
-        inspect.signature(on_evaluation).bind(None, None)
+        get_signature(on_evaluation).bind(None, None)
     except TypeError as error:
         raise ArgumentError(f"on_evaluation cannot be called as on_evaluation(point, model): {error}.") from None
     except ValueError:  # Some callables have no signature to inspect.

@@ -1,5 +1,6 @@
 """Training and evaluation mode. A module may override ``train()``, as to freeze layers, and return nothing from it."""
 
+from annotationlib import Format
 from inspect import getfullargspec
 
 from torch import nn
@@ -9,7 +10,7 @@ SET_BY_TRAIN = "_minilayup_mode_set_by_train"  # An attribute of a module, so th
 
 def call_train(model: nn.Module) -> None:
     """Call ``model.train()``, unless the model uses that name for something else, such as ``train(loader)``."""
-    arguments = getfullargspec(model.train).args[1:]
+    arguments = getfullargspec(model.train, annotation_format=Format.STRING).args[1:]
     if not arguments:
         model.train()
     elif arguments[0] == "mode" or type(model).eval is nn.Module.eval:  # That eval() passes a mode too.

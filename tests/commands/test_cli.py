@@ -256,7 +256,7 @@ def test_invalid_arguments_give_a_one_line_error(
     arguments: list[object], pattern: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)  # Commands write to runs/ by default.
-    monkeypatch.setattr("minilayup.trainer.config.devices.gpus", list)
+    monkeypatch.setattr("minilayup.commands.common.gpus", list)
     monkeypatch.setattr("torch.backends.mps.is_available", lambda: False)
     assert re.search(pattern, invoke_failing(*arguments))
     assert not list(tmp_path.rglob("*.json"))

@@ -6,7 +6,6 @@ import shutil
 import sys
 import sysconfig
 import tomllib
-import types
 import warnings
 from pathlib import Path
 
@@ -58,7 +57,7 @@ def mock_dataset(monkeypatch: pytest.MonkeyPatch, error: Exception | None = None
         if error is not None:
             raise error
 
-    monkeypatch.setitem(sys.modules, "minilayup.data", types.SimpleNamespace(load_fashion_mnist=load_fashion_mnist))
+    monkeypatch.setattr(doctor, "load_fashion_mnist", load_fashion_mnist)
 
 
 def test_findings_cover_every_topic() -> None:

@@ -197,3 +197,16 @@ def test_trial_that_cannot_be_copied_runs_in_this_process(line, tmp_path, monkey
     with pytest.warns(UserWarning, match="one after another"):
         ((_, result),) = run_all([trial], tmp_path)
     assert result.curve() == trial.run().curve()
+
+
+def test_lazy_import_has_the_hash_of_its_value():
+    def define(imports):
+        notebook = {"__name__": "__main__"}
+        exec(f"lazy import not_installed\n{imports}\nuse = lambda: root(4) or not_installed", notebook)
+        return notebook["use"]
+
+    use = define("lazy from math import sqrt as root")
+    unused = fingerprint(use, "use")
+    assert use() == 2
+    assert unused == fingerprint(use, "use") == fingerprint(define("from math import sqrt as root"), "use")
+    assert unused != fingerprint(define("lazy from math import cbrt as root"), "use")

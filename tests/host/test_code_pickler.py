@@ -89,3 +89,9 @@ def test_compiled_code_is_compiled_by_the_receiver(form):
     GRAPHS.clear()
     assert torch.equal(received(x), expected)
     assert GRAPHS
+
+
+def test_function_of_a_notebook_may_use_a_lazy_import():
+    notebook = {"__name__": "__main__"}
+    exec("lazy import colorsys\nlazy from math import sqrt\nuse = lambda: (colorsys.ONE_THIRD, sqrt(4))", notebook)
+    assert send(notebook["use"])() == (1 / 3, 2)

@@ -100,8 +100,9 @@ def test_no_import_by_name_hides_a_cycle():
 
 
 @pytest.mark.slow
-def test_course_and_zeromq_load_only_on_request():
-    code = "import sys, minilayup; print(*sys.modules)"
+def test_course_and_slow_packages_load_only_on_request():
+    code = "import sys, minilayup.cli; print(*sys.modules)"
     library = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert "minilayup.runtime.run" in library
-    assert [name for name in library if name.startswith(("zmq", "minilayup.course"))] == []
+    lazy = ("minilayup.course", "IPython", "matplotlib", "networkx", "scipy", "torchvision", "triton", "zmq")
+    assert [name for name in library if name.startswith(lazy)] == []

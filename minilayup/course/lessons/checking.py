@@ -10,7 +10,6 @@ A check raises `Problem` at the first mistake, and otherwise returns a descripti
         return "2 cores"
 """
 
-import inspect
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...errors import get_signature
 from ...experiments.trials import expect_divergence
 from ...methods import Method
 from ...rules import SGD
@@ -140,7 +140,7 @@ def find_hint(mistakes: Iterable[tuple[float, str]], matches: Callable[[float], 
 def accepts_arguments(answer: Any, count: int) -> bool:
     """Return whether an answer can be called with ``count`` arguments."""
     try:
-        inspect.signature(answer).bind(*range(count))
+        get_signature(answer).bind(*range(count))
     except TypeError, ValueError:
         return False
     return True

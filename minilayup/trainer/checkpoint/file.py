@@ -78,7 +78,7 @@ def write(path: str | Path, state: Any, rename: Callable[[Path, Path], None] | N
     try:
         torch.save({"format": FORMAT, "state": sanitize(state, "state", set())}, buffer)
         with create_temporary(path, template=path) as file:
-            file.write(buffer.getbuffer())
+            file.write(buffer.getvalue())
             temporary = finish_temporary(file)
             with _open_locked(path.with_name(f".{path.name}.lock"), "ab"):
                 (rename or os.replace)(temporary, path)

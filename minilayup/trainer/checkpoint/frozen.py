@@ -121,12 +121,12 @@ def write_frozen_weights(checkpoint: Path, state: dict[str, Any], written: dict[
     return ""
 
 
-def _serialize(weight: Tensor) -> memoryview:
+def _serialize(weight: Tensor) -> bytes:
     buffer = io.BytesIO()
     # Saving the tensor itself would permanently duplicate copy-on-write memory.
     parts = [torch.empty(part.shape, dtype=part.dtype, device="cpu").copy_(part.detach()) for part in flatten(weight)]
     torch.save(parts if hasattr(weight, "__tensor_flatten__") else parts[0], buffer)
-    return buffer.getbuffer()
+    return buffer.getvalue()
 
 
 def flatten(tensor: Tensor) -> list[Tensor]:

@@ -10,7 +10,7 @@ from minilayup.course.resources import stored
 from minilayup.experiments.paper.claims import CLAIMS
 from minilayup.experiments.paper.ratios import REACHED, Ratio
 
-needs_node = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
+needs_node = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
 ROWS = {row["key"]: row for row in stored("claims")["simulated"]["rows"]}
 
 

@@ -6,7 +6,7 @@ import pytest
 from minilayup import theory
 from minilayup.course import figures, stored
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
+pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
 
 
 def run_trial(workers, rate, expression):

@@ -12,7 +12,7 @@ import minilayup as lu
 from minilayup.course.figures import Locks
 
 LOCKS = ("forward", "update", "backward", "transport")  # The control "forward" is the pipeline flush.
-needs_node = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
+needs_node = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
 SCHEDULES = Locks().data["schedules"]
 
 

@@ -15,7 +15,7 @@ import minilayup as lu
 from minilayup import theory
 from minilayup.runtime.scheduling.threads import Program
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
+pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
 
 LAYERS = 4
 SECONDS = 24

@@ -27,7 +27,8 @@ def outputs(monkeypatch):
         recorded.append(value)
         return SimpleNamespace(update=lambda value, **_: recorded.__setitem__(index, value))
 
-    monkeypatch.setattr("IPython.display.display", display)
+    for module in ("course.figures.saved", "display.progress"):
+        monkeypatch.setattr(f"minilayup.{module}.display", display)
     return recorded
 
 

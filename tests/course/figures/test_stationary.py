@@ -11,7 +11,7 @@ import torch
 import minilayup as lu
 from minilayup import theory
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
+pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
 
 
 @pytest.mark.sampled

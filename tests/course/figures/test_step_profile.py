@@ -11,7 +11,7 @@ import minilayup as lu
 from minilayup.course.figures import StepProfile
 from minilayup.experiments.footprint import live_activations
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
+pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
 
 
 def test_every_setting_selects_its_stored_step_and_fits_the_axis():

@@ -115,7 +115,7 @@ def run_cell(client, cell):
 def test_notebook_preview_is_up_to_date(path):
     """Compare the alt text with the figure's description. Run ``make figures`` if they differ."""
     if not node.found():
-        pytest.skip("Node.js is not installed. On Debian: apt install nodejs")
+        pytest.skip("Needs Node.js 26.")
     description = teaser(path.name[:2])[1]
     title = notebook.source(json.loads(path.read_text("utf-8"))["cells"][0])
     assert f"![{description}](figures/{path.stem}.svg)" in title

@@ -118,7 +118,7 @@ def test_unclosed_elements_do_not_swallow_later_cells() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
+@pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
 def test_katex_accepts_every_formula_of_the_course() -> None:
     formulas = [
         [path.name, mode, latex]
