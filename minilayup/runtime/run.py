@@ -1,12 +1,12 @@
 """`Run`: the interface through which a training method gets replicas and batches, updates layers and communicates."""
 
 import math
-import random
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cache
+from random import Random
 from typing import Any, NoReturn, Protocol
 
 import torch
@@ -299,7 +299,7 @@ class Run:
         """The distinct devices that store the replicas."""
         return list(dict.fromkeys(device for replica in self.replicas for device in replica.devices))
 
-    def random(self, worker: int) -> random.Random:
+    def random(self, worker: int) -> Random:
         """Return the worker's RNG for peer selection and message loss."""
         return self._rngs[worker]
 

@@ -4,8 +4,10 @@ import ast
 import re
 import subprocess
 import sys
+from annotationlib import get_annotations
 from functools import cache
 from graphlib import TopologicalSorter
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -97,6 +99,24 @@ def test_layerwise_leads_a_reader_into_few_lines():
 def test_no_import_by_name_hides_a_cycle():
     by_name = [name for name, path in FILES.items() if 'import_module("minilayup' in path.read_text(encoding="utf-8")]
     assert by_name == []
+
+
+@pytest.mark.slow
+def test_every_annotation_can_be_evaluated():
+    """``help``, ``inspect.signature`` and cloudpickle evaluate them. In a class, a member can hide a module or type."""
+    failures = []
+    for name in sorted(FILES.keys() - {"__init__", "__main__"}):
+        module = import_module(f"minilayup.{name}")
+        defined = [value for value in vars(module).values() if getattr(value, "__module__", None) == module.__name__]
+        members = [member for cls in defined if isinstance(cls, type) for member in vars(cls).values()]
+        for value in defined + members:
+            function = value.fget if isinstance(value, property) else value
+            try:
+                if callable(function):
+                    get_annotations(function)
+            except Exception as error:
+                failures.append(f"{name}: {function}: {error!r}")
+    assert failures == []
 
 
 @pytest.mark.slow

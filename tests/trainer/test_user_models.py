@@ -546,3 +546,31 @@ def test_logged_time_continues_across_checkpoints(tmp_path, monkeypatch, capsys)
     seconds = list(map(int, re.findall(r"after (\d+) s", capsys.readouterr().err)))
     assert len(seconds) >= 4
     assert seconds == sorted(set(seconds))
+
+
+def test_annotations_may_use_names_that_only_a_type_checker_knows():
+    class Net(nn.Linear):
+        def __init__(self, config: Unknown = None):  # noqa: F821
+            super().__init__(2, 1)
+
+        def train(self, mode: Unknown = True):  # noqa: F821
+            return super().train(mode)
+
+    class Optimizer(torch.optim.SGD):
+        def __init__(self, params: Unknown, lr: Unknown = 0.1):  # noqa: F821
+            super().__init__(params, lr)
+
+        def step(self, closure: Unknown = None):  # noqa: F821
+            return super().step(closure)
+
+    def augment(batch: Unknown, seed, index):  # noqa: F821
+        return batch
+
+    def on_evaluation(point: Unknown, model):  # noqa: F821
+        return False
+
+    data = torch.ones(8, 2)
+    task = lu.Task(Net, data, data, lambda model, batch: model(batch).square().mean(), augment=augment)
+    options = {"optimizer": Optimizer, "on_evaluation": on_evaluation, "engine": "virtual", "progress": False}
+    result = lu.train(task, lu.SGD(), samples=16, batch_size=4, **options)
+    assert result.score < result.points[0].score

@@ -377,31 +377,3 @@ def test_rejected_call_preserves_the_rng_state() -> None:
 
 def test_wrapping_a_dataset_twice_preserves_its_length() -> None:
     assert len(Rows(Rows(X))) == 64
-
-
-def test_annotations_may_use_names_that_only_a_type_checker_knows():
-    class Net(nn.Linear):
-        def __init__(self, config: Unknown = None):  # noqa: F821
-            super().__init__(2, 1)
-
-        def train(self, mode: Unknown = True):  # noqa: F821
-            return super().train(mode)
-
-    class Optimizer(torch.optim.SGD):
-        def __init__(self, params: Unknown, lr: Unknown = 0.1):  # noqa: F821
-            super().__init__(params, lr)
-
-        def step(self, closure: Unknown = None):  # noqa: F821
-            return super().step(closure)
-
-    def augment(batch: Unknown, seed, index):  # noqa: F821
-        return batch
-
-    def on_evaluation(point: Unknown, model):  # noqa: F821
-        return False
-
-    data = torch.ones(8, 2)
-    task = lu.Task(Net, data, data, lambda model, batch: model(batch).square().mean(), augment=augment)
-    options = {"optimizer": Optimizer, "on_evaluation": on_evaluation, "engine": "virtual", "progress": False}
-    result = lu.train(task, lu.SGD(), samples=16, batch_size=4, **options)
-    assert result.score < result.points[0].score

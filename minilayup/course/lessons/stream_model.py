@@ -201,6 +201,9 @@ class Event(_Marker):
         return end_event.progress.ms - self.progress.ms
 
 
+type _Stream = Stream  # Inside `StreamModel`, the name is that of a method, as in torch.cuda.
+
+
 class StreamModel(TorchFunctionMode):
     """A stand-in for the ``torch.cuda`` module. Inside its ``with`` block, the device "cuda" is the modeled GPU.
 
@@ -238,17 +241,17 @@ class StreamModel(TorchFunctionMode):
 
     # The functions of torch.cuda
 
-    def current_stream(self, device: Any = None) -> Stream:
+    def current_stream(self, device: Any = None) -> _Stream:
         self._count_call()
         return self._current
 
-    def default_stream(self, device: Any = None) -> Stream:
+    def default_stream(self, device: Any = None) -> _Stream:
         return self.streams[0]
 
-    def set_stream(self, stream: Stream) -> None:
+    def set_stream(self, stream: _Stream) -> None:
         self._current = self.resolve(stream)
 
-    def stream(self, stream: Stream | None) -> AbstractContextManager[Any]:
+    def stream(self, stream: _Stream | None) -> AbstractContextManager[Any]:
         return nullcontext() if stream is None else self.resolve(stream)
 
     StreamContext = stream
@@ -272,7 +275,7 @@ class StreamModel(TorchFunctionMode):
 
     # The model
 
-    def resolve(self, stream: Stream | None) -> Stream:
+    def resolve(self, stream: _Stream | None) -> _Stream:
         """Return ``stream``, or the current stream for None."""
         self._count_call()
         return self._current if stream is None else self.streams[_get_index(stream)]

@@ -71,7 +71,7 @@ def test_all_links_resolve(tmp_path, lessons, home):
                 if link.startswith(f"{HOME}/blob/HEAD/"):
                     path, _, _ = link.removeprefix(f"{HOME}/blob/HEAD/").partition("#")
                     assert (Path(__file__).parents[3] / unquote(path)).exists()
-                elif not link.startswith(("https://", "http://", "#", "data:image/png;")):
+                elif not link.startswith(("https://", "http://", "#", "data:image/svg+xml;")):
                     assert (file.parent / unquote(link)).is_file(), f"{file.name}: {link}"
 
 

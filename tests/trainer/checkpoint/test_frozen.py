@@ -1,6 +1,7 @@
 """Frozen weights are stored once, in a file that checkpoints share, and resuming restores them."""
 
 import errno
+import gc
 import os
 import shutil
 import zipfile
@@ -180,6 +181,8 @@ def test_trained_weights_are_saved_if_the_base_model_does_not_fit(path):
     full = OSError(errno.ENOSPC, "No space left on device")
     with patch.object(zipfile.ZipFile, "writestr", side_effect=full), pytest.warns(UserWarning, match="No space"):
         result = train(start_script(1), save=path)
+    del full
+    gc.collect()  # The error's traceback holds the data in a cycle. A view of a BytesIO would raise BufferError here.
     assert "frozen weights" in result.unsaved
     assert os.listdir(path.parent) == [path.name]
     assert_same(lu.resume(path, task=start_script(1)).model, result.model)
