@@ -49,7 +49,10 @@ def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterato
         for future in iter_completed(indices):
             yield indices[future], future.result()
     finally:
-        pool.terminate_workers()  # `shutdown` would wait for running jobs.
+        # `shutdown` alone would wait for running jobs, and `terminate_workers` returns while the processes still exist.
+        for process in list(pool._processes.values()):
+            process.terminate()
+        pool.shutdown(cancel_futures=True)
 
 
 def save_for_pool(value: Any, path: Path) -> None:

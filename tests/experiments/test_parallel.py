@@ -1,16 +1,27 @@
 """Tests for the process pool."""
 
+import multiprocessing
 import os
 import signal
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import Future
 from pathlib import Path
 
 import pytest
 
-from minilayup.experiments.parallel import iter_completed
+from minilayup.experiments.parallel import iter_completed, map_in_processes
+
+
+def test_closed_pool_leaves_no_process_or_thread():
+    before = set(multiprocessing.active_children()), set(threading.enumerate())
+    results = map_in_processes(time.sleep, [0, 3600])
+    assert next(results) == (0, None)
+    results.close()
+    assert set(multiprocessing.active_children()) <= before[0]
+    assert set(threading.enumerate()) <= before[1]
 
 
 @pytest.mark.skipif(os.name != "posix", reason="Sending a signal to a thread requires POSIX.")
