@@ -176,7 +176,7 @@ def windows(texts: Sequence[str]) -> tuple[Tensor, Tensor]:
 
 
 def load_python_source() -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
-    """Load source files of Python's standard library: about 285,000 characters to train on and 36,000 to test.
+    """Load source files of Python's standard library: about 285,000 characters to train on and 34,000 to test.
 
     Returns:
         The training and test sets, each as character codes (uint8 [N, 65]) and file indices (int64 [N]).

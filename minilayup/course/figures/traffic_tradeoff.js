@@ -140,7 +140,7 @@ export default {
   bet: {
     question: "Four workers train a small GPT for 200 steps each. Local SGD averages their weights only every H = 20 "
       + "steps, and so sends a twentieth of synchronous SGD's bytes. What perplexity (exp of the test loss) does it reach?",
-    label: "Your prediction", ...BET, value: 10.5, at: { task: "gpt", evaluated: "averaged" }, runs: DURATION,
+    label: "Your prediction", ...BET, value: 10, at: { task: "gpt", evaluated: "averaged" }, runs: DURATION,
     outcome: (settings, data) => find(start(settings, data), QUESTION).mean,
   },
   start,
