@@ -1,12 +1,14 @@
 """Pickling of the code inside a model or a loss: local functions, tensor hooks and compiled modules."""
 
-import copyreg
 import inspect
 import io
 import os
 import pickle
 import sys
+from annotationlib import Format, get_annotations
+from contextlib import suppress
 from dataclasses import dataclass
+from operator import attrgetter
 from types import CellType, FunctionType, LazyImportType, ModuleType
 from typing import Any
 
@@ -15,7 +17,26 @@ from torch import nn
 from torch.nn.utils.parametrize import _inject_new_class, _inject_property, is_parametrized
 
 
-class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
+class FunctionPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """A cloudpickle pickler that also copies functions with undefined names in annotations, or unused lazy imports."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        try:
+            reduction = super().reducer_override(obj)
+        except NameError:  # cloudpickle has evaluated a function's annotations.
+            obj.__annotations__ = get_annotations(obj, format=Format.STRING)
+            reduction = super().reducer_override(obj)
+        if not isinstance(obj, FunctionType) or reduction is NotImplemented:
+            return reduction
+
+        _, _, (_, slots), *_ = reduction
+        for name in slots["__globals__"]:
+            with suppress(ImportError):  # The name stays lazy, and pickling it fails.
+                _finish_import(obj, name)
+        return super().reducer_override(obj)
+
+
+class CodePickler(FunctionPickler):
     """A pickler that refers to importable functions and classes by name, and copies the others with cloudpickle.
 
     Unlike in cloudpickle, the running script counts as importable, and functions that share a variable still share it
@@ -78,12 +99,16 @@ class _GlobalsOf:
         return vars, (self.module,)
 
 
-def _identity(value: Any) -> Any:
-    return value
-
-
-# cloudpickle copies a function with its global variables, and fails on a `lazy import` that has not been used yet.
-copyreg.pickle(LazyImportType, lambda name: (_identity, (name.resolve(),)))
+def _finish_import(function: FunctionType, name: str) -> None:
+    """Complete the lazy import of a function's global variable, if it has one, as calling the function would."""
+    value = function.__globals__[name]
+    if isinstance(value, LazyImportType):
+        value = function.__globals__[name] = value.resolve()
+    if isinstance(value, ModuleType):  # `lazy import a.b` loads `a.b` separately, and cloudpickle sends it only then.
+        for pending in list(sys.lazy_modules):
+            package, *submodules = pending.split(".")
+            if package == value.__name__ and submodules and set(submodules) <= set(function.__code__.co_names):
+                attrgetter(".".join(submodules))(value)
 
 
 def is_script_importable() -> bool:

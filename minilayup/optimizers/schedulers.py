@@ -6,6 +6,7 @@ step's hyperparameters become a separate `Rule`.
 
 import copy
 import inspect
+import io
 import pickle
 import threading
 from collections.abc import Callable, Collection
@@ -13,12 +14,12 @@ from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from typing import Any
 
-import cloudpickle
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau
 
 from ..errors import ArgumentError, check_type, number
+from ..host.code_pickler import FunctionPickler
 from ..rules import Rule
 from ..weights.memory import Memory
 from ..weights.replica import Layer
@@ -50,7 +51,9 @@ class Timeline:
         self._rewind()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _load_timeline, (cloudpickle.dumps(self._initial), self._total_steps)  # LambdaLR holds lambdas.
+        file = io.BytesIO()
+        FunctionPickler(file).dump(self._initial)  # LambdaLR holds lambdas.
+        return _load_timeline, (file.getvalue(), self._total_steps)
 
     def get(self, step: int) -> Settings:
         """Return the hyperparameters after ``step`` calls of ``scheduler.step()``."""

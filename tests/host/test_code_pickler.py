@@ -1,9 +1,14 @@
 """Local functions, hooks and compiled modules behave the same after pickling."""
 
+import io
+import subprocess
+import sys
+
 import pytest
 import torch
 from torch import nn
 
+from minilayup.host.code_pickler import CodePickler, FunctionPickler
 from minilayup.host.shared_payload import SharedPayload
 
 FEATURES = {}
@@ -91,7 +96,24 @@ def test_compiled_code_is_compiled_by_the_receiver(form):
     assert GRAPHS
 
 
-def test_function_of_a_notebook_may_use_a_lazy_import():
+NOTEBOOK = """
+lazy import xml.dom.pulldom
+lazy from math import sqrt
+
+def use(x: Undefined) -> Undefined:
+    return xml.dom.pulldom.START_ELEMENT, sqrt(x)
+"""
+
+
+@pytest.mark.parametrize("pickler", [FunctionPickler, CodePickler])
+def test_function_of_a_notebook_may_have_lazy_imports_and_undefined_annotations(pickler):
     notebook = {"__name__": "__main__"}
-    exec("lazy import colorsys\nlazy from math import sqrt\nuse = lambda: (colorsys.ONE_THIRD, sqrt(4))", notebook)
-    assert send(notebook["use"])() == (1 / 3, 2)
+    exec(NOTEBOOK, notebook)
+    file = io.BytesIO()
+    pickler(file).dump(notebook["use"])
+
+    code = "import pickle, sys; print(*pickle.load(sys.stdin.buffer)(4))"  # This process lacks the submodule.
+    assert subprocess.check_output([sys.executable, "-c", code], input=file.getvalue()).split() == [
+        b"START_ELEMENT",
+        b"2.0",
+    ]

@@ -13,14 +13,13 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-import cloudpickle
-
 from ...errors import ArgumentError
 from ...host.children import make_temporary_folder
+from ...host.code_pickler import FunctionPickler
 from ...loops.launch import launch
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _Pickler(FunctionPickler):
     """A pickler that keeps the file names of code objects. cloudpickle drops them, but tracebacks need them."""
 
     def reducer_override(self, obj: Any) -> Any:
