@@ -16,6 +16,7 @@ lazy from matplotlib.axes import Axes
 from ..display.json_output import replace_non_finite, write_json
 from ..display.table import Table
 from ..errors import ArgumentError, Diverged
+from ..trainer.checkpoint.restart import UNKNOWN_DATA
 from ..trainer.engines.in_process import Virtual
 from ..trainer.results.result import Result
 from ..trainer.resume import parse_engine
@@ -78,18 +79,18 @@ class Comparison:
 
     @property
     def completed(self) -> dict[str, list[Result]]:
-        """The entries of ``results`` that have at least one finished run.
-
-        Raises:
-            ArgumentError: If the runs have used different data.
-        """
-        hashes = {run.settings.get("data_hash") for runs in self.results.values() for run in runs}
-        if len(hashes) > 1:
-            raise ArgumentError(
-                f"The runs have used different data (data_hash {' and '.join(sorted(map(repr, hashes)))}), so their "
-                "scores are not comparable. Repeat them with one task."
-            )
+        """The entries of ``results`` that have at least one finished run."""
+        self._check_data()
         return {name: runs for name, runs in self.results.items() if runs}
+
+    def _check_data(self) -> None:
+        """Raise `ArgumentError` if the runs may have used different data."""
+        hashes = [run.settings.get("data_hash") for runs in self.results.values() for run in runs]
+        if len(set(hashes)) > 1 or hashes.count(UNKNOWN_DATA) > 1:
+            raise ArgumentError(
+                f"The runs may have used different data (data_hash {list(dict.fromkeys(hashes))}), so their scores "
+                "are not comparable. Repeat them with one task."
+            )
 
     @property
     def _first_runs(self) -> dict[str, Result]:
@@ -418,7 +419,7 @@ class Comparison:
 
     def rows(self) -> list[dict[str, Any]]:
         """Return one flat dictionary per run for further analysis. The time to a missed target score is None."""
-        return [self._flatten_run(name, run) for name, runs in self.results.items() for run in runs]
+        return [self._flatten_run(name, run) for name, runs in self.completed.items() for run in runs]
 
     def _flatten_run(self, name: str, run: Result) -> dict[str, Any]:
         row = {
@@ -449,6 +450,7 @@ class Comparison:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the comparison and all its runs as a JSON-serializable dictionary."""
+        self._check_data()
         tried = {name: {f"{lr:g}": score for lr, score in scores.items()} for name, scores in self.tried.items()}
         return {
             "title": self.title,

@@ -163,6 +163,8 @@ def resume(
     plan = validation.dry_run(plan)
 
     settings = {**config, **describe_run(plan, config["engine"]), "resumed": str(path)}
+    if not task.data_hash:
+        settings.pop("data_hash", None)
     if is_read_only:
         if save not in (None, path):
             warn(f"Nothing was trained, so {save} is not written. To train further, pass a higher limit.")

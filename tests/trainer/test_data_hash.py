@@ -48,7 +48,7 @@ def test_cache_keys_and_comparisons_tell_texts_apart(make_task):
     assert old.settings["data_hash"] == same.settings["data_hash"] != new.settings["data_hash"]
     assert "final loss" in str(lu.Comparison("Equal texts", {"a": [old], "b": [same]}))
     mixed = lu.Comparison("Two texts", {"a": [old], "b": [new]})
-    for report in (mixed.table, mixed.rank, mixed.plot):
+    for report in (mixed.table, mixed.rank, mixed.plot, mixed.rows, mixed.to_dict):
         with pytest.raises(lu.ArgumentError, match="different data"):
             report()
 
@@ -83,6 +83,6 @@ def test_checkpoint_without_a_hash_continues_but_is_not_compared(make_task, path
     with pytest.warns(UserWarning, match="not comparable"):
         resumed = lu.resume(path, samples=24, progress=False)
     assert (restarted.samples, resumed.samples) == (16, 24)
-    for result in (restarted, resumed):
+    for result in (fresh, restarted):
         with pytest.raises(lu.ArgumentError, match="'unknown'"):
-            lu.Comparison("Two texts", {"a": [fresh], "b": [result]}).table()
+            lu.Comparison("Two texts", {"a": [resumed], "b": [result]}).table()
