@@ -3,6 +3,7 @@
 import inspect
 import math
 import pickle
+import sysconfig
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 
 import minilayup as lu
 from minilayup import tasks
+from minilayup.data.datasets import PYTHON_TEST, PYTHON_TRAIN
 from minilayup.errors import ArgumentError, DataError
 from minilayup.models import gpt
 from minilayup.tasks import Task, classification_accuracy, classification_loss, language_model_loss, quadratic
@@ -123,8 +125,9 @@ def test_built_in_tasks_are_picklable() -> None:
 @pytest.mark.slow
 def test_small_gpt_learns_python_source() -> None:
     task = tasks.python_source("small-gpt")
-    assert len(task.train) == 4_375
-    assert len(task.test) == 571
+    library = Path(sysconfig.get_path("stdlib"))
+    for samples, names in ((task.train, PYTHON_TRAIN), (task.test, PYTHON_TEST)):
+        assert len(samples) == sum((len((library / f"{name}.py").read_text("utf-8")) - 1) // 64 for name in names)
     assert task.name == "Python source, small-gpt"
     run = lu.train(
         task,

@@ -32,7 +32,7 @@ def test_core_uses_only_public_names_of_torch_and_the_standard_library():
                 modules = names if isinstance(node, ast.Import) else [] if level else [node.module]
                 assert level <= 1, path
                 assert {name.partition(".")[0] for name in modules} <= {"torch", *sys.stdlib_module_names}, path
-                assert not any(name.startswith("_") or "._" in name for name in names + modules if name != "__future__")
+                assert not any(name.startswith("_") or "._" in name for name in names + modules)
             elif isinstance(node, ast.Attribute) and node.attr.startswith("_") and not node.attr.endswith("__"):
                 assert ast.unparse(node.value) in ("self", "hooks", "view"), (path, node.lineno)
 

@@ -137,7 +137,7 @@ def test_hooks_run_once_around_a_compiled_model(compile_model):
 @pytest.mark.filterwarnings("ignore:Applying torch.compile to the whole model")
 @pytest.mark.parametrize("compile_model", [wrap_blocks, compile_blocks_in_place, torch.compile, compile_function])
 def test_one_context_per_epoch_compiles_once(compile_model):
-    """This relies on private tables, so ``make test-minimum`` also runs it with the oldest supported PyTorch."""
+    """This relies on private tables of PyTorch."""
     torch.compiler.reset()
     warnings.filterwarnings("error", ".*global hooks")
     graphs = []

@@ -61,7 +61,7 @@ WORKLOADS = {
     "gpt": Workload(
         "GPT on Python source",
         lambda download: tasks.python_source(),  # It needs no download.
-        _make_protocol(2.2, 10 * 4_375, 32),
+        _make_protocol(2.2, 43_750, 32),  # About ten epochs.
         rules.AdamW(0.002),
     ),
 }

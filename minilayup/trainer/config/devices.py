@@ -178,7 +178,7 @@ def describe_cpu_build() -> str:
         return ""
     return (
         "This machine has an NVIDIA driver, but PyTorch is the CPU build, which is pip's default on Windows. To use "
-        f"the GPU, run `{UNINSTALL}`, then `pip install torch torchvision --index-url {WHEELS}/cu130`, "
+        f"the GPU, run `{UNINSTALL}`, then `pip install torch torchvision --index-url {WHEELS}/cu132`, "
         "and restart Python."
     )
 
