@@ -47,7 +47,7 @@ test: $(VENV)/.dev ## run the quick test suite
 
 test-all: test-slow test-gpu test-browser test-grading test-hosts soak ## run everything that make test leaves out
 
-test-slow: $(VENV)/.dev ## run the tests marked slow
+test-slow: $(VENV)/.dev ## run the tests marked slow; those of the figures need Node.js 26
 	@$(PY) -m pytest $(PARALLEL) $(call marked,slow) --ignore tests/gpu $(ARGS)
 
 test-gpu: $(VENV)/.dev ## test on two simulated GPUs; needs g++ (on real GPUs: pytest tests/gpu)

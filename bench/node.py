@@ -1,17 +1,11 @@
 """Evaluation of browser figures in Node.js, without a browser, for ``make figures`` and the tests."""
 
 import json
-import shutil
 import subprocess
 from typing import Any
 
 from minilayup.course.figures import LIVING
 from minilayup.course.figures.browser import bundle
-
-
-def found() -> bool:
-    """Return whether Node.js is installed."""
-    return shutil.which("node") is not None
 
 
 def node(module: str, expression: str) -> Any:

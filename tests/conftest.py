@@ -2,6 +2,7 @@
 
 import gc
 import os
+import shutil
 import signal
 from copy import deepcopy
 from fnmatch import fnmatchcase
@@ -112,13 +113,13 @@ def mark_exhaustive_cases(cases):
 
 
 def mark_slow_cases(cases):
-    """Leave the exhaustive cases out of ``make test``, and all but every fourth of the other sampled ones."""
+    """Leave out of ``make test`` the cases that are exhaustive or need Node.js, and three of four sampled ones."""
     sampled = 0
     for case in cases:
         markers = {marker.name for marker in case.iter_markers()}
         if "slow" in markers or not markers.isdisjoint(OPT_IN_MARKERS):
             continue
-        if "exhaustive" in markers:
+        if "exhaustive" in markers or "node" in markers:
             case.add_marker(pytest.mark.slow)
         elif "sampled" in markers:
             if sampled % SAMPLE_EVERY:
@@ -136,3 +137,8 @@ def pytest_collection_modifyitems(config, items):
             for item in items:
                 if item.get_closest_marker(marker):
                     item.add_marker(pytest.mark.skip(reason=f"run by make test-{marker}"))
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("node") and not shutil.which("node"):
+        pytest.skip("Needs Node.js 26.")

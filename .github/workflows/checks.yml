@@ -26,9 +26,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
-      - uses: actions/setup-node@v6
-        with:
-          node-version: "26"
       - run: make lint test
 
   all:

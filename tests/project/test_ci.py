@@ -15,6 +15,9 @@ SUITES = re.search(r"^test-all: ([^#]*)", (ROOT / "Makefile").read_text("utf-8")
 
 FAKE_MAKE = """#!/bin/sh
 [ "$1" != test ] || echo '<a><testcase classname="b" name="c" time="7"/></a>' > "${3#*junitxml=}"
+for program in bwrap node chromium-headless-shell g++ cc; do
+  if command -v $program >/dev/null; then echo "$1 finds $program"; fi
+done
 [ "$1" != "$FAILING" ]
 """
 MATRIX = """
@@ -39,7 +42,8 @@ def test_failed_stage_fails_the_run_but_hides_no_later_stage(failing, tmp_path):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     commands = tmp_path / ".venv" / "bin"
     commands.mkdir(parents=True)
-    for name, script in {"make": FAKE_MAKE, **dict.fromkeys(["apt-get", "node", "python"], "#!/bin/sh")}.items():
+    extras = ["bwrap", "node", "chromium-headless-shell", "g++", "cc"]
+    for name, script in {"make": FAKE_MAKE, **dict.fromkeys(["apt-get", "python", *extras], "#!/bin/sh")}.items():
         (commands / name).write_text(script)
         (commands / name).chmod(0o755)
     (commands / "python3").symlink_to(sys.executable)
@@ -53,6 +57,8 @@ def test_failed_stage_fails_the_run_but_hides_no_later_stage(failing, tmp_path):
     assert {stage for stage, verdict in verdicts.items() if verdict != "passed"} == failed
     assert process.returncode == bool(failed)
     assert re.search(r"7\.0 s +test +b::c", process.stdout)
+    found = set(re.findall(r"^(\S+) finds (\S+)$", process.stdout, re.MULTILINE))
+    assert found == {(target, name) for target in ["lint", *SUITES] for name in extras}  # Not setup, and not test.
 
 
 def collect(folder, source, *arguments):
@@ -78,6 +84,15 @@ def collect(folder, source, *arguments):
 )
 def test_markers_divide_the_cases_among_the_targets(arguments, expected, tmp_path):
     assert re.findall(r"test_matrix\[(\w+)\]", collect(tmp_path, MATRIX, *arguments)) == expected.split()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("expression", "is_selected"), [("not slow", False), ("slow and not exhaustive", True)])
+def test_tests_that_need_node_run_with_the_slow_ones(expression, is_selected, tmp_path):
+    output = collect(
+        tmp_path, "import pytest\n@pytest.mark.node\ndef test_figure(): ...", "test_it.py", "-m", expression
+    )
+    assert ("test_figure" in output) == is_selected
 
 
 @pytest.mark.slow

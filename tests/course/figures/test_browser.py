@@ -11,7 +11,7 @@ import minilayup as lu
 from minilayup.course.figures import LIVING
 from minilayup.course.figures.browser import PREVIEWS
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+pytestmark = pytest.mark.node
 MODULES = sorted(figure.module for figure in LIVING.values())
 
 

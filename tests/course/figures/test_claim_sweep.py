@@ -10,11 +10,10 @@ from minilayup.course.resources import stored
 from minilayup.experiments.paper.claims import CLAIMS
 from minilayup.experiments.paper.ratios import REACHED, Ratio
 
-needs_node = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
 ROWS = {row["key"]: row for row in stored("claims")["simulated"]["rows"]}
 
 
-@needs_node
+@pytest.mark.node
 def test_claimed_speedups_and_verdicts_match_the_library():
     judge_all = """Object.keys(data).flatMap(claim => Object.keys(data[claim]).flatMap(condition => {
       const {claimed, sweep} = figure.start({claim, condition}, data);
@@ -30,7 +29,7 @@ def test_claimed_speedups_and_verdicts_match_the_library():
         assert (verdict == "not reached in this setting") == ratio.is_below(claimed)
 
 
-@needs_node
+@pytest.mark.node
 @pytest.mark.parametrize("workers, slowdown", [(4, 4), (6, 16)])
 def test_bound_matches_virtual_clock(workers, slowdown):
     seconds = 2 * 3 * slowdown  # Two batches of the straggler.
@@ -44,7 +43,7 @@ def test_bound_matches_virtual_clock(workers, slowdown):
     assert node.node("claim_sweep", f"claim_sweepModule.bound({workers}, {slowdown})") == pytest.approx(gain)
 
 
-@needs_node
+@pytest.mark.node
 def test_every_setting_draws_and_the_answer_is_hidden_at_first():
     draw_all = """Object.keys(data).flatMap(claim => Object.keys(figure.controls[1].options).flatMap(condition =>
       [false, true].map(narrow => {

@@ -6,7 +6,7 @@ import pytest
 from minilayup import theory
 from minilayup.course import figures, stored
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+pytestmark = pytest.mark.node
 
 
 def run_trial(workers, rate, expression):

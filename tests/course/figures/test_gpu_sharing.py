@@ -11,7 +11,7 @@ from minilayup import Hogwild, Program, Run
 from minilayup.runtime.method import create_programs
 from minilayup.runtime.scheduling.queues import Queue
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+pytestmark = pytest.mark.node
 
 
 @dataclass(frozen=True)

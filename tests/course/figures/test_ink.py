@@ -11,7 +11,7 @@ from influence import one_sided_influence
 from minilayup.topology import TOPOLOGIES, peers_of
 from tests.course.figures.scalar_gossip import RULES, Gossip
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+pytestmark = pytest.mark.node
 
 
 @pytest.mark.parametrize("graph", TOPOLOGIES)

@@ -11,7 +11,7 @@ import pytest
 import minilayup as lu
 from minilayup.course.figures.interleaving import ETA, START, WRITES, interleave
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+pytestmark = pytest.mark.node
 ORDERS = ["AB" * 9, "ABBBBBBAABAAAAAABB", *("".join(random.Random(k).sample("AB" * 9, 18)) for k in range(20))]
 MODES = dict(zip(("add", "store"), WRITES))
 

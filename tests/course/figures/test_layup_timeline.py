@@ -14,7 +14,7 @@ import minilayup as lu
 from minilayup.runtime.comm.links import Network
 from minilayup.runtime.scheduling.threads import Program
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+pytestmark = pytest.mark.node
 
 SECONDS = 14
 LAYER_BYTES = 64  # Stands for the figure's 100 MB.

@@ -12,7 +12,6 @@ import minilayup as lu
 from minilayup.course.figures import Locks
 
 LOCKS = ("forward", "update", "backward", "transport")  # The control "forward" is the pipeline flush.
-needs_node = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
 SCHEDULES = Locks().data["schedules"]
 
 
@@ -48,7 +47,7 @@ def detect_locks(cells):
     }
 
 
-@needs_node
+@pytest.mark.node
 def test_each_method_obeys_exactly_the_closed_locks():
     positions = [dict(zip(LOCKS, states)) for states in product(("closed", "open"), repeat=4)]
     results = node.node("locks", f"{positions}.map(locksModule.remains)")
@@ -62,7 +61,7 @@ def test_each_method_obeys_exactly_the_closed_locks():
         assert detect_locks(SCHEDULES[name]) == expected, name
 
 
-@needs_node
+@pytest.mark.node
 def test_backpropagation_on_four_cores_has_no_speedup():
     assert node.node("locks", "figure.bet.outcome(figure.bet.at, data)") == 1
 
@@ -84,7 +83,7 @@ def test_micro_batched_schedule_matches_bubble_formula():
     assert 1 - busy / duration == pytest.approx(3 / (MICRO_BATCHES + 3), abs=0.005)
 
 
-@needs_node
+@pytest.mark.node
 def test_micro_batched_pipeline_keeps_up_with_local_learning():
     counts = node.node("locks", "['in_parts', 'bll'].map(m => locksModule.done(locksModule.scheduleOf(data, m), 9))")
     assert abs(counts[0] - counts[1]) <= 1

@@ -15,7 +15,7 @@ import minilayup as lu
 from minilayup import theory
 from minilayup.runtime.scheduling.threads import Program
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+pytestmark = pytest.mark.node
 
 LAYERS = 4
 SECONDS = 24

@@ -11,7 +11,7 @@ import torch
 import minilayup as lu
 from minilayup import theory
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+pytestmark = pytest.mark.node
 
 
 @pytest.mark.sampled

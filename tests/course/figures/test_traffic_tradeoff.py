@@ -9,7 +9,7 @@ from minilayup.course import stored
 RESULTS = stored("lesson11")
 
 
-@pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+@pytest.mark.node
 def test_figure_shows_stored_runs_by_decreasing_volume():
     rows = node.node("traffic_tradeoff", "figure.start({task: 'gpt', evaluated: 'averaged'}, data).rows")
     assert {row["method"]: row["seeds"] for row in rows} == {name: row["all"] for name, row in RESULTS["gpt"].items()}

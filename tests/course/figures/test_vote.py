@@ -9,7 +9,7 @@ import pytest
 
 import minilayup as lu
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+pytestmark = pytest.mark.node
 RULES = {"pair average": "average", "push-sum": "push-sum", "relaxed push-sum": "relaxed"}
 
 

@@ -354,6 +354,7 @@ def test_namesakes_without_student_numbers_can_be_told_apart(column, id, tmp_pat
     submission = tmp_path / "in" / f"Gamma Example {ids[1]}"
     submission.mkdir(parents=True)
     (submission / "04_hogwild.pdf").write_bytes(b"%PDF-1.4\n")  # Needs no kernel.
-    run_command("grade", submission.parent, "--out", tmp_path / "grades", "--roster", roster, "--lesson", "04")
+    options = ["--out", tmp_path / "grades", "--roster", roster, "--lesson", "04", "--unconfined"]
+    run_command("grade", submission.parent, *options)
     rows = csv.DictReader((tmp_path / "grades" / "points.csv").read_text("utf-8-sig").splitlines())
     assert {row["number"]: "PDF" in str(row).upper() for row in rows} == {ids[0]: False, ids[1]: True}

@@ -5,7 +5,6 @@ import json
 import os
 import re
 
-import node
 import pytest
 from figures import teaser
 
@@ -112,10 +111,9 @@ def run_cell(client, cell):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+@pytest.mark.node
 def test_notebook_preview_is_up_to_date(path):
     """Compare the alt text with the figure's description. Run ``make figures`` if they differ."""
-    if not node.found():
-        pytest.skip("Needs Node.js 26.")
     description = teaser(path.name[:2])[1]
     title = notebook.source(json.loads(path.read_text("utf-8"))["cells"][0])
     assert f"![{description}](figures/{path.stem}.svg)" in title

@@ -57,7 +57,7 @@ def test_listings_show_the_current_source(path, tmp_path):
 
 
 @pytest.mark.sampled
-@pytest.mark.skipif(not node.found(), reason="Node.js is not installed")
+@pytest.mark.node
 def test_figures_ask_their_question_before_the_collapsed_result(path):
     for cell in read_code(path):
         if match := re.fullmatch(r"figures\.(\w+)\(\)", source(cell)):

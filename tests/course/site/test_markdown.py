@@ -7,7 +7,6 @@ import subprocess
 from html.parser import HTMLParser
 from pathlib import Path
 
-import node
 import pytest
 
 from minilayup.course.notebook import source
@@ -118,7 +117,7 @@ def test_unclosed_elements_do_not_swallow_later_cells() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+@pytest.mark.node
 def test_katex_accepts_every_formula_of_the_course() -> None:
     formulas = [
         [path.name, mode, latex]

@@ -62,7 +62,7 @@ def test_replay_data_contains_every_traced_batch(preview_race: tuple[lu.Sweep, s
     assert sum(synchronous["workers"][0][::2]) > sum(synchronous["workers"][3][::2])
 
 
-@pytest.mark.skipif(not node.found(), reason="Needs Node.js 26.")
+@pytest.mark.node
 def test_figure_replays_the_race_to_the_end(preview_race: tuple[lu.Sweep, str]) -> None:
     run = """(data => [0, 5, 24].map(time => {
       const model = figure.start({race: "slowed"}, data);
