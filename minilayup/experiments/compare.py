@@ -36,23 +36,29 @@ from .options import (
     check_option_names,
     check_trial,
     has_worker_keys,
+    is_rate_overridden,
     keep_finished_runs,
     select_options,
     show_warnings_once,
 )
 from .trials import Outcome, Trial, TrialHasher, cache_path, expect_divergence, run_all, run_groups
-from .tuning import Search, run_searches, score_curve
+from .tuning import DEFAULT_RULE, Search, run_searches, score_curve
 
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
 TUNING_SEEDS = (100, 101)  # Disjoint from the seeds that a comparison uses by default.
 
 
-def choose_defaults(task: object = None, methods: Any = (), *_: Any, link: object = None, **__: Any) -> dict[str, Any]:
+def choose_defaults(task: object = None, methods: Any = (), *_: Any, **options: Any) -> dict[str, Any]:
     """Return the defaults of `compare` that depend on its task and methods."""
     defaults = get_loader_options(task)
     listed = list(methods.values()) if isinstance(methods, Mapping) else methods
     if isinstance(listed, Sequence) and any(getattr(method, "needs_processes", False) for method in listed):
-        defaults["engine"] = "processes" if link is None else "virtual"
+        defaults["engine"] = "processes"
+        if options.get("link") is not None and "engine" not in options:
+            raise ArgumentError(
+                "DDP with link= runs only on the virtual clock, which needs the seconds that your model's passes take. "
+                "Pass them as in engine=lu.Virtual(forward=0.002, backward=0.004)."
+            )
     return defaults
 
 
@@ -100,7 +106,7 @@ def compare(
         tuning_seeds: Seeds of the tuning runs.
         schedule: Learning rate schedule, as in `minilayup.train`.
         engine: Engine name or object, as in `minilayup.train`. With `DDP` among the methods, the default is
-            "processes", or "virtual" if there is a ``link``.
+            "processes", and a ``link`` needs an explicit `Virtual` engine.
         devices: Devices to train on. A method with fewer replicas than devices uses the first ones.
         slow: Stragglers, as ``{worker or thread group: slowdown factor}``. A method ignores keys that it does not have.
             Or a `MovingStraggler`.
@@ -116,8 +122,7 @@ def compare(
         done: Callback that receives the method's name and the outcome after each run. It may print.
         **options: Any other arguments of `minilayup.train`, such as ``optimizer`` or ``autocast``, except ``seed``,
             ``save`` and ``save_every``. Pass ``{name: value}`` to set one for some methods only. Callbacks are called
-            in every run, including tuning runs. For a method that updates during the backward pass,
-            ``max_grad_norm`` applies to each layer, with a warning.
+            in every run, including tuning runs.
 
     Returns:
         The runs of all methods. Their models are on the CPU, regardless of ``devices``. After Ctrl-C, these are the
@@ -199,6 +204,27 @@ class Experiment:
         self.comparison = Comparison(title, results={}, target=target) if into is None else into
         self.comparison.hold = hold
         self.searches = {name: self._make_search(name) for name in self.methods} if self.configurations else {}
+        for name in self.methods:
+            self._check_scheduler(name)
+
+    def _check_scheduler(self, name: str) -> None:
+        """Reject a scheduler that would override the learning rates that a method is tuned or compared with."""
+        first = self._make_trial(name)
+        lr = first.options.get("lr")
+        is_tuned = lr is None
+        problem = "so every tuning run would be the same" if is_tuned else f"so lr={lr!r} would have no effect"
+        omit = "omit lr="
+        if self.rates:
+            lr = min(self.rates)
+            omit = "pass rates=[]"
+        elif self.configurations:
+            lr = (first.options.get("rule") or DEFAULT_RULE).lr
+            omit = "replace configurations= with rates=[]"
+        if lr is not None and is_rate_overridden(first, lr, is_tuned):
+            raise ArgumentError(
+                f"{name}: scheduler= sets its own learning rates, {problem}. To keep its rates, {omit}. Otherwise give "
+                'it the optimizer\'s rate, as in OneCycleLR(optimizer, optimizer.param_groups[0]["lr"], ...).'
+            )
 
     def _make_search(self, name: str) -> Search:
         options = {
@@ -309,15 +335,12 @@ def trial(task: Task, method: Method, **options: Any) -> Trial:
     """Create the `Trial` (the specification of one training run) for a method in a comparison.
 
     Methods can differ in worker count, so entries of ``slow``, ``link`` and ``devices`` that do not apply to this
-    method are dropped. A method that cannot clip the whole gradient clips each layer instead.
+    method are dropped.
     """
     if not isinstance(options["slow"], MovingStraggler):
         options["slow"] = {key: factor for key, factor in options["slow"].items() if key in method.slowable()}
     if has_worker_keys(options.get("link")):
         options["link"] = {key: link for key, link in options["link"].items() if key in range(method.threads)}
-    if not method.whole_model_update and (limit := options.pop("max_grad_norm", None)) is not None:
-        options["max_layer_grad_norm"] = options.get("max_layer_grad_norm") or limit
-        warn(f"{method} never has all gradients at once, so it uses max_layer_grad_norm= instead of max_grad_norm=.")
     if "devices" in options:
         options["devices"] = options["devices"][: method.max_devices]
     return Trial(task, method, options)

@@ -76,8 +76,7 @@ def resolve_optimizer(
         return rule
 
     scheduled = add_scheduler(rule, scheduler, samples_per_step or 1, total_steps)
-    groups = [group for groups in scheduled.timeline.get(0) for group in groups]
-    if lr is not None and not any(lr in (group.get("initial_lr", lr), group.get("max_lr")) for group in groups):
+    if lr is not None and not scheduled.has_rate(lr):
         warn(f"The scheduler replaces lr={lr:g} with its own learning rates. Set the rate in the scheduler instead.")
     return scheduled
 

@@ -151,6 +151,11 @@ class Scheduled(Rule):
             _remember(self._rules, step, rule)
         return rule
 
+    def has_rate(self, lr: float) -> bool:
+        """Return whether ``lr`` is the initial or the maximum rate of a parameter group."""
+        groups = [group for groups in self.timeline.get(0) for group in groups]
+        return any(lr in (group.get("initial_lr", lr), group.get("max_lr")) for group in groups)
+
     def begin(self, layer: Layer, memory: Memory) -> Any:
         return self.at(0).begin(layer, memory)  # OneCycleLR turns momentum on, which needs state.
 

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 import torch
+from torch.optim.lr_scheduler import CyclicLR, LambdaLR, OneCycleLR
 
 import minilayup as lu
 from minilayup.errors import ArgumentError
@@ -133,13 +134,17 @@ def test_class_name_selects_methods_unless_the_full_name_is_given():
 
 
 @pytest.mark.parametrize(
-    ("link", "engine"), [(lu.Link(latency=0.1), "Virtual"), pytest.param(None, "Processes", marks=pytest.mark.slow)]
+    ("cluster", "engine"),
+    [
+        ({"link": lu.Link(latency=0.1), "engine": "virtual"}, "Virtual"),
+        pytest.param({}, "Processes", marks=pytest.mark.slow),
+    ],
 )
-def test_first_comparison_of_ddp_pd_asgd_and_layup_with_clipping_works(link, engine):
-    options = {"samples": 32, "batch_size": 8, "seeds": 1, "lr": 0.1, "progress": False, "link": link}
-    with pytest.warns(UserWarning) as caught:
-        comparison = lu.compare(toy_task(), [lu.DDP(2), lu.PDASGD(), lu.LayUp(2)], max_grad_norm=0.5, **options)
-    assert any("LayUp() never has all gradients" in str(warning.message) for warning in caught)
+@pytest.mark.filterwarnings("ignore:link= had no effect")  # On PD-ASGD, whose threads share memory.
+def test_first_comparison_of_ddp_pd_asgd_and_layup_with_clipping_per_method_works(cluster, engine):
+    options = {"samples": 32, "batch_size": 8, "seeds": 1, "lr": 0.1, "progress": False, **cluster}
+    clipping = {"max_grad_norm": {"DDP": 0.5}, "max_layer_grad_norm": {"PDASGD": 0.5, "LayUp": 0.5}}
+    comparison = lu.compare(toy_task(), [lu.DDP(2), lu.PDASGD(), lu.LayUp(2)], **clipping, **options)
     settings = [runs[0].settings for runs in comparison.results.values()]
     assert [(item["max_grad_norm"], item["max_layer_grad_norm"]) for item in settings] == [
         (0.5, None),
@@ -232,3 +237,63 @@ def test_warnings_are_shown_once_per_call(is_cached, tmp_path):
             conditions = {"a": {}, "b": {"seeds": 1}}
             sweep([lu.SGD()], conditions, seeds=2, schedule=schedule, cache=tmp_path if is_cached else None)
         assert [str(warning.message) for warning in caught] == ["halfway"]
+
+
+def fail_run(*_):
+    pytest.fail("A run has trained.")
+
+
+def fixed_cycle(optimizer, steps):
+    return OneCycleLR(optimizer, 0.05, total_steps=steps)
+
+
+def test_global_clipping_is_not_replaced_for_some_methods():
+    with pytest.raises(lu.ArgumentError, match=r"^LayUp\(\): max_grad_norm= .* Pass max_layer_grad_norm="):
+        compare([lu.SGD(), lu.LayUp(2)], max_grad_norm=0.1, done=fail_run)
+
+
+def test_ddp_with_a_link_needs_an_explicit_engine():
+    arguments = {"task": toy_task(), "methods": [lu.LayUp(2), lu.DDP(2)], "samples": 32, "lr": 0.1, "done": fail_run}
+    slow_link = {"link": lu.Link(latency=0.02)}
+    with pytest.raises(lu.ArgumentError, match=r"engine=lu.Virtual\(forward="):
+        lu.compare(**arguments, **slow_link)
+    with pytest.raises(lu.ArgumentError, match=r"engine=lu.Virtual\(forward="):
+        lu.sweep(conditions={"fast": {}, "slow": slow_link}, target=0.5, **arguments)
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ({"rates": None}, r"pass rates=\[\]"),
+        ({"rates": [0.05, 0.1]}, r"pass rates=\[\]"),
+        ({"rates": [0.05], "optimizer": torch.optim.AdamW}, r"pass rates=\[\]"),
+        ({"configurations": 2}, "replace configurations="),
+        ({"lr": 0.3}, "omit lr="),
+        ({"rates": None, "scheduler": {"SGD": lambda optimizer: CyclicLR(optimizer, 0.01, 0.1)}}, "pass rates="),
+    ],
+)
+def test_rate_that_the_scheduler_overrides_is_neither_tuned_nor_reported(options, advice, monkeypatch):
+    monkeypatch.setattr("minilayup.experiments.trials.train", fail_run)
+    with pytest.raises(lu.ArgumentError, match=rf"^SGD\(\): scheduler= sets its own learning rates.* {advice}"):
+        compare([lu.SGD()], **{"scheduler": fixed_cycle, "lr": None, **options})
+
+
+@pytest.mark.parametrize(
+    "options", [{"rates": [], "lr": None}, {"lr": 0.05}, {"optimizer": torch.optim.AdamW, "lr": None}], ids=str
+)
+def test_scheduler_may_set_the_rate_if_nothing_else_does(options):
+    assert compare([lu.SGD()], scheduler=fixed_cycle, **options).tried == {}
+
+
+@pytest.mark.parametrize(
+    "scheduler",
+    [
+        lambda optimizer, steps: OneCycleLR(optimizer, optimizer.param_groups[0]["lr"], total_steps=steps),
+        lambda optimizer: LambdaLR(optimizer, lambda step: min(1, step / 3)),  # Every rate starts at 0.
+    ],
+    ids=["one cycle", "warm-up"],
+)
+def test_scheduler_that_follows_the_optimizers_rate_is_tuned(scheduler):
+    task = replace(toy_task(), accuracy=None)
+    (scores,) = compare([lu.SGD()], task, scheduler=scheduler, rates=[0.01, 0.1], lr=None, samples=160).tried.values()
+    assert scores[0.01] != scores[0.1]
