@@ -326,7 +326,7 @@ def plot(comparisons: dict[tuple[str, str], lu.Comparison]) -> Figure:
     figure = Figure(figsize=(7.6, 5.2), layout="constrained")
     grid = figure.subplots(2, 2, sharey="row", sharex="row")
     for axes, ((title, condition), comparison) in zip(grid.flat, comparisons.items()):
-        comparison.plot("seconds", axes).legend().remove()
+        replace(comparison, target=None).plot("seconds", axes).legend().remove()  # The panels share their limits.
         axes.axhline(comparison.target, color=plotting.COLORS[4], linewidth=0.8)
         final = fmean(run.score for runs in comparison.results.values() for run in runs)
         axes.set(title=f"{title}, {condition}", ylim=(final - 0.18, final + 0.03), ylabel="test accuracy")

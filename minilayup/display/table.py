@@ -73,7 +73,7 @@ class Table:
         body = ""
         for label, *values in self.rows:
             cells = "".join(  # A narrow page can show each cell below its own heading.
-                f'<td data-column="{html.escape(column)}">{html.escape(value)}</td>'
+                f'<td data-column="{html.escape(column)}">{_escape_cell(value)}</td>'
                 for column, value in zip(self.columns[1:], values)
             )
             body += f'<tr><th scope="row">{html.escape(label)}</th>{cells}</tr>\n'
@@ -81,6 +81,11 @@ class Table:
         notes = "".join(f"<p>{html.escape(note)}</p>" for note in self.notes)
         caption = f"<caption>{html.escape(self.title)}</caption>"
         return f"<table>{caption}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{notes}"
+
+
+def _escape_cell(text: str) -> str:
+    """Escape a cell's text, and keep a mean on one line with its deviation."""
+    return html.escape(text).replace(" ± ", "&nbsp;±&nbsp;")
 
 
 def align_columns(lines: Sequence[Sequence[str]], widths: Sequence[int]) -> list[str]:

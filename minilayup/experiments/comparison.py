@@ -19,10 +19,11 @@ from ..errors import ArgumentError, Diverged
 from ..trainer.checkpoint.restart import UNKNOWN_DATA
 from ..trainer.engines.in_process import Virtual
 from ..trainer.results.result import Result
+from ..trainer.results.score import is_target_met
 from ..trainer.resume import parse_engine
-from .significance import SIGNIFICANCE_LEVEL, Verdict, compare_with_best, estimate_ratio, log_time
+from .significance import SIGNIFICANCE_LEVEL, PairedTest, Verdict, log_time
 from .tuning import Configuration
-lazy from ..display.plotting import draw_curve
+lazy from ..display.curves import draw_curves
 
 # User code looks columns up by their headings, so reports explain the short headings instead of changing them.
 COLUMN_LEGEND = (
@@ -40,6 +41,7 @@ BOUND_NOTE = (
     "are not ranked. Pass a harder target=, or a smaller evaluate_every=."
 )
 DISPLAY_WIDTH = 120
+LEAD = 1.25  # An inconclusive verdict says how many seeds detect a method that is this many times as fast.
 
 
 @dataclass
@@ -47,7 +49,7 @@ class Comparison:
     """The training runs of several methods on one task.
 
     Printed or displayed, it shows how each method compares with the first one, and then the measurements.
-    `table` has a different test, against the best method.
+    `table` compares each method with the best one instead. Both follow from one test, `PairedTest`.
 
     Attributes:
         title: Description of the task and the conditions.
@@ -128,6 +130,24 @@ class Comparison:
         target = self.target
         return target is not None and any(run.is_upper_bound(target, self.hold) for run in self.results[method])
 
+    def _count_lost_targets(self, method: str) -> int:
+        """Return how many runs of a method reached the target, and no longer met it at a later evaluation."""
+        if self.target is None:
+            return 0
+        count = 0
+        for run in self.results[method]:
+            first = run._find_target(self.target, self.hold)
+            if first is not None and _find_stop(run) is None:
+                later = run.points[first:]
+                count += not all(is_target_met(point.score, self.target, run.metric == "accuracy") for point in later)
+        return count
+
+    def _list_final_scores(self, method: str) -> list[float]:
+        """Return a method's final scores. Runs with their own ``target=`` count only if there are no others."""
+        runs = self.results[method]
+        whole_runs = [run for run in runs if run.settings.get("target") is None]
+        return [run.score for run in whole_runs or runs]
+
     def list_bound_notes(self) -> list[str]:
         """Return a table note that explains upper bounds, if there are any."""
         return [BOUND_NOTE] if any(map(self.has_upper_bound, self.results)) else []
@@ -156,10 +176,11 @@ class Comparison:
         if by_time:  # Speedups are ratios, so times are compared on a log scale.
             values = {name: list(map(log_time, self.to_target(name))) for name in on_target}
         else:
-            values = {name: [run.score for run in self.results[name]] for name in eligible}
+            values = {name: self._list_final_scores(name) for name in eligible}
 
-        best, p_values = compare_with_best(values, least=by_time or self.first_run.metric != "accuracy")
-        return {best: Verdict(by_time)} | {name: Verdict(by_time, p_value) for name, p_value in p_values.items()}
+        test = PairedTest(values, least=by_time or self.first_run.metric != "accuracy")
+        p_values = {name: test.compute_p_value(name, test.best) for name in values if name != test.best}
+        return {test.best: Verdict(by_time)} | {name: Verdict(by_time, p_value) for name, p_value in p_values.items()}
 
     def verdicts(self) -> dict[str, str]:
         """Return each method's significance test outcome from `rank` as text.
@@ -174,6 +195,11 @@ class Comparison:
         assert self.target is not None
         is_accuracy = self.completed and self.first_run.metric == "accuracy"
         return f"{100 * self.target:.12g}%" if is_accuracy else f"{self.target:.12g}"
+
+    def _describe_target(self) -> str:
+        """Format the target score with its metric, such as "80% accuracy" or "a loss of 8"."""
+        target = self.format_target()
+        return f"{target} accuracy" if self.first_run.metric == "accuracy" else f"a loss of {target}"
 
     def aim(self, axis: str = "seconds") -> str:
         """Return the column heading for the values of `to_target`, such as "virtual s to 75%"."""
@@ -203,38 +229,41 @@ class Comparison:
 
     def final(self, method: str) -> str:
         """Format a method's final test score as mean ± standard deviation over seeds."""
-        runs = self.results[method]
-        if runs[0].metric == "accuracy":
-            return format_mean([run.score * 100 for run in runs], ".1f", unit="%")
-        return format_mean([run.score for run in runs], ".4g")
+        scores = self._list_final_scores(method)
+        if self.results[method][0].metric == "accuracy":
+            return format_mean([score * 100 for score in scores], ".1f", unit="%")
+        return format_mean(scores, ".4g")
 
     def _describe_methods(self) -> list[str]:
         """Return one verdict per method. The baseline is the first method that has a finished run."""
         baseline = next(iter(self.completed), "")
-        sentences = []
+        verdicts = []
         for name, runs in self.results.items():
             if not runs:
-                sentences.append(f"{name} has no finished run.")
+                verdicts.append(f"{name} has no finished run.")
                 continue
             answer = "is the baseline"
             if name != baseline:
                 answer = self._describe_speed(name, baseline)
             elif self.target is not None and (self.has_upper_bound(name) or not self.has_reached_target(name)):
                 answer += f" and {self._describe_misses(name)}"
-            sentences.append(f"{name} {answer}; its final {runs[0].metric} is {self.final(name)}.")
-        return sentences
+            verdict = f"{name} {answer}; its final {runs[0].metric} is {self.final(name)}."
+            if lost := self._count_lost_targets(name):
+                verdict += f" It lost the target again in {lost} of {format_count(len(self.to_target(name)), 'run')}."
+            verdicts.append(verdict)
+        return verdicts
 
     def _describe_misses(self, name: str) -> str:
         """State in how many runs a method missed the target, or met it too early to be timed."""
         times = self.to_target(name)
+        target = self._describe_target()
         if untrained := times.count(0):
-            runs = format_count(len(times), "run")
-            return f"met the target of {self.format_target()} before training in {untrained} of {runs}"
+            return f"had {target} before training in {untrained} of {format_count(len(times), 'run')}"
         if misses := times.count(math.inf):
-            return f"missed {self.format_target()} in {misses} of {format_count(len(times), 'run')}"
+            return f"missed {target} in {misses} of {format_count(len(times), 'run')}"
         if self.has_upper_bound(name):
-            return f"reached {self.format_target()} in {self.reached(name)} {self.first_run.unit_label}"
-        return f"reached {self.format_target()} in every run"
+            return f"reached {target} in {self.reached(name)} {self.first_run.unit_label}"
+        return f"reached {target} in every run"
 
     def _describe_speed(self, name: str, baseline: str) -> str:
         """State a method's speed relative to the baseline, as the geometric mean of the ratios for equal seeds."""
@@ -249,21 +278,31 @@ class Comparison:
         if self.diverged.keys() & {name, baseline}:
             return f"{inconclusive}, because some runs diverged"
 
-        measure = "the throughput" if self.target is None else f"as fast to {self.format_target()}"
-        ours = self._get_log_times(name)
-        logs = [time - ours[seed] for seed, time in self._get_log_times(baseline).items() if seed in ours]
-        if not logs:
+        logs = self._pair_log_times(name, baseline)
+        if not logs[name]:
             return f"{inconclusive}, because they share no seed"
-        if len(logs) == 1:
-            return f"{inconclusive} with one seed: {math.exp(logs[0]):.2f} times {measure}"
+        measure = "the throughput" if self.target is None else f"as fast to {self._describe_target()}"
+        detecting = f"detecting a {LEAD - 1:.0%} lead"
+        if len(logs[name]) == 1:
+            ratio = math.exp(logs[baseline][0] - logs[name][0])
+            return f"{inconclusive} with one seed: {ratio:.2f} times {measure}, and {detecting} often takes 8 seeds"
 
-        ratio, low, high = estimate_ratio(logs)
+        test = PairedTest(logs, least=True)
+        ratio, low, high = map(math.exp, test.estimate_difference(baseline, name))
         interval = f"(95% interval {low:.2f}–{high:.2f})"
         if low <= 1 <= high:
-            return f"{inconclusive}: {ratio:.2f} times {measure} {interval}"
+            seeds = test.count_seeds(baseline, name, math.log(LEAD))
+            return f"{inconclusive}: {ratio:.2f} times {measure} {interval}, and {detecting} takes about {seeds} seeds"
         if self.target is None:
             return f"has {ratio:.2f} times the throughput of {baseline} {interval}"
-        return f"is {ratio:.2f} times as fast as {baseline} to {self.format_target()} {interval}"
+        return f"is {ratio:.2f} times as fast as {baseline} to {self._describe_target()} {interval}"
+
+    def _pair_log_times(self, first: str, second: str) -> dict[str, list[float]]:
+        """Return the log times for the seeds that two methods share, of every method that has all those times."""
+        logs = {name: self._get_log_times(name) for name in self.completed if name not in self.diverged}
+        seeds = [seed for seed in logs[first] if seed in logs[second]]
+        paired = {name: [times.get(seed, math.inf) for seed in seeds] for name, times in logs.items()}
+        return {name: times for name, times in paired.items() if name in (first, second) or math.inf not in times}
 
     def _get_log_times(self, name: str) -> dict[int, float]:
         """Return the log of each seed's time to the target or, without a target, of its time per sample."""
@@ -276,7 +315,7 @@ class Comparison:
         return self._tabulate(self.verdicts())
 
     def _tabulate(self, verdicts: Mapping[str, str] | None = None) -> Table:
-        """Tabulate the runs. Beside `_describe_methods`, omit ``verdicts``, a second test that can disagree."""
+        """Tabulate the runs, with a column for ``verdicts`` if they are given."""
         if not self.completed:
             return Table(
                 f"{self.title}: no run finished", columns=["method"], rows=[], notes=self._describe_divergences()
@@ -360,6 +399,8 @@ class Comparison:
             notes.append(f"Tuned: {'; '.join(f'{name}: {best}' for name, best in self.tuned.items())}.")
         if any(best.edges for best in self.tuned.values()):
             notes.append("'(edge)' marks a value at the edge of its grid, where a wider grid may do better.")
+        if any(map(self._count_lost_targets, first_runs)):
+            notes.append("Times count until a run first reached the target, even if it lost the target again.")
         notes += [*self.list_bound_notes(), *self.describe_unused_link(), *self._describe_divergences()]
 
         per_update = {name: _count_samples_per_update(run) for name, run in first_runs.items()}
@@ -384,38 +425,46 @@ class Comparison:
         return notes
 
     def plot(self, x: str = "samples", ax: Axes | None = None) -> Axes:
-        """Plot each method's mean test score against "samples", "updates" or "seconds", shading the range of seeds."""
+        """Plot each method's mean test score against "samples", "updates" or "seconds", shading the range of seeds.
+
+        With a target, one row per method marks where each run first reached it. If that is early in the runs, the
+        horizontal axis is logarithmic.
+        """
         first = self.first_run
         if ax is None:
-            _, ax = plt.subplots(figsize=(6.4, 4))
-        for index, (name, runs) in enumerate(self.results.items()):
-            if not runs:
-                continue
-            grid, mean, low, high = self.mean_curve(name, x)
-            line = draw_curve(ax, index, grid, mean, markersize=4, label=name)
-            ax.fill_between(grid, low, high, color=line.get_color(), alpha=0.15, linewidth=0)
+            _, ax = plt.subplots(figsize=(6.4, 4.8))
+        curves = {name: self.mean_curve(name, x) for name in self.completed}
+        crossings = {} if self.target is None else {name: self.to_target(name, x) for name in curves}
+        draw_curves(ax, curves, list(self.results), crossings, self.target, is_accuracy=first.metric == "accuracy")
 
-        ax.set_xlabel(f"time ({first.unit_label})" if x == "seconds" else x)
+        label = f"time ({first.unit_label})" if x == "seconds" else x
+        ax.set_xlabel(label + ", log scale" * (ax.get_xscale() == "log"))
         ax.set_ylabel(f"test {first.metric} of the averaged model")
-        ax.legend()
         return ax
 
     def mean_curve(self, method: str, x: str = "samples") -> tuple[Any, Any, Any, Any]:
         """Interpolate a method's learning curves onto a common grid of "samples", "updates" or "seconds".
 
-        The grid divides the longest run into ten steps, and a shorter run keeps its final score. With a target, the
-        grid also has the evaluations within the first step.
+        The grid consists of the evaluations of all runs, and a shorter run keeps its final score. Runs that stopped at
+        the target count only until the last of them has stopped.
 
         Returns:
             Four arrays of equal length: the grid, and the mean, minimum and maximum test score over seeds.
         """
-        curves = [run.curve(x) for run in self.results[method]]
-        longest = max((xs for xs, _ in curves), key=lambda xs: xs[-1])
-        grid = np.linspace(0, longest[-1], 11)
-        if self.target is not None:
-            grid = np.insert(grid, 1, [position for position in longest if 0 < position < grid[1]])
-        scores = np.array([np.interp(grid, xs, ys) for xs, ys in curves])
-        return grid, scores.mean(0), scores.min(0), scores.max(0)
+        curves = []
+        stops = {}
+        for index, run in enumerate(self.results[method]):
+            positions, scores = run.curve(x)
+            if (stop := _find_stop(run)) is not None:
+                stops[index] = positions[stop]
+                del positions[stop + 1 :], scores[stop + 1 :]
+            curves.append((positions, scores))
+
+        grid = np.unique(np.concatenate([positions for positions, _ in curves]))
+        table = np.ma.array([np.interp(grid, *curve) for curve in curves])
+        for index in stops:
+            table[index, grid > max(stops.values())] = np.ma.masked
+        return grid, table.mean(0).data, table.min(0).data, table.max(0).data
 
     def rows(self) -> list[dict[str, Any]]:
         """Return one flat dictionary per run for further analysis. The time to a missed target score is None."""
@@ -465,6 +514,17 @@ class Comparison:
     def to_json(self, path: str | Path) -> Path:
         """Write the comparison and all its runs to a JSON file and return its path."""
         return write_json(path, self.to_dict())
+
+
+def _find_stop(run: Result) -> int | None:
+    """Return the index of the evaluation at which a run met its own ``target=`` and stopped, or None.
+
+    Most runs of `minilayup race` stop so. One more evaluation can follow, of the batches that were still in progress.
+    """
+    target = run.settings.get("target")
+    hold = run.settings.get("hold", 1)
+    first = None if target is None else run._find_target(target, hold)
+    return None if first is None else first + hold - 1
 
 
 def _format_diagnostics(runs: Sequence[Result]) -> list[str]:

@@ -1,5 +1,6 @@
 """Significance tests for differences between methods that were trained with the same seeds."""
 
+import bisect
 import math
 import statistics
 from collections.abc import Mapping, Sequence
@@ -7,10 +8,12 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 import numpy as np
-lazy from scipy.special import stdtrit
-lazy from scipy.stats import studentized_range, ttest_rel  # The import takes a second.
+lazy from scipy.special import stdtr, stdtrit
+lazy from scipy.stats import studentized_range  # The import takes a second.
 
 SIGNIFICANCE_LEVEL = 0.05
+POWER = 2 / 3  # A number of seeds suffices if it detects a difference with this probability.
+MAX_SEEDS = 1_000_000
 
 
 @dataclass(frozen=True)
@@ -64,12 +67,15 @@ def estimate_ratio(logs: Sequence[float]) -> tuple[float, float, float]:
     return mean, low, high
 
 
-def compare_with_best(values: Mapping[str, Sequence[float]], least: bool) -> tuple[str, dict[str, float]]:
-    """Find the method with the best mean and test every other method against it.
+class PairedTest:
+    """The test for differences between several methods, from which all tables and verdicts follow.
 
-    Values are paired by seed, because runs with one seed share their initial weights and sample order. Each p-value is
-    the larger of two: that of a paired t-test, and that of Tukey's test with seeds as blocks. Tukey's test corrects for
-    selecting the best of several methods, but assumes equal variances. For two methods the tests coincide.
+    Values are paired by seed, because runs with one seed share their initial weights and sample order. Two methods
+    differ if both a paired t-test and Tukey's test with seeds as blocks say so. Tukey's test corrects for the number
+    of pairs, but assumes equal variances. For two methods the tests coincide.
+
+    A winner is a method that is ahead of all others in their t-tests. Its pairs need no correction, because one
+    failed test is enough to reject that claim.
 
     If all methods are equally good, about 5% of comparisons report a significant difference. Unequal variances raise
     this rate, to 10% for 17 methods whose noise differs threefold.
@@ -78,38 +84,90 @@ def compare_with_best(values: Mapping[str, Sequence[float]], least: bool) -> tup
         values: One value per seed for each method, in the same seed order. Requires two or more methods and seeds.
         least: Whether smaller values are better.
 
-    Returns:
-        The name of the best method, and the p-value of each other method.
+    Attributes:
+        best: The method with the best mean.
     """
-    means = {name: statistics.fmean(per_seed) for name, per_seed in values.items()}
-    select_best = min if least else max
-    best = select_best(means, key=means.__getitem__)
 
-    table = np.array(list(values.values()))
-    methods, seeds = table.shape
-    residuals = table - table.mean(axis=1, keepdims=True) - table.mean(axis=0) + table.mean()
-    degrees_of_freedom = (methods - 1) * (seeds - 1)
-    standard_error = math.sqrt(np.sum(residuals**2) / degrees_of_freedom / seeds)
+    def __init__(self, values: Mapping[str, Sequence[float]], least: bool) -> None:
+        self._values = values
+        select_best = min if least else max
+        self.best = select_best(values, key=lambda name: statistics.fmean(values[name]))
+        self._methods = len(values)
+        self._seeds = len(values[self.best])
 
-    p_values = {}
-    for name, per_seed in values.items():
-        if name == best:
-            continue
-        differences = np.subtract(per_seed, values[best])
-        scale = max(map(abs, (*per_seed, *values[best])))
-        if max(differences) - min(differences) <= 1e-12 * scale:  # The t statistic is undefined at zero variance.
-            p_values[name] = 0.0 if any(differences) else 1.0
-        else:
-            tukey = tukey_p_value(abs(means[name] - means[best]) / standard_error, methods, degrees_of_freedom)
-            p_values[name] = max(float(ttest_rel(per_seed, values[best]).pvalue), tukey)
-    return best, p_values
+        table = np.array(list(values.values()))
+        residuals = table - table.mean(axis=1, keepdims=True) - table.mean(axis=0) + table.mean()
+        self._pooled_deviation = math.sqrt(np.sum(residuals**2) / self._count_degrees_of_freedom(self._seeds))
+
+        leads = [self._subtract(name, self.best) for name in values if name != self.best]
+        self._has_winner = all(_run_t_test(*lead, self._seeds) < SIGNIFICANCE_LEVEL for lead in leads)
+
+    def compute_p_value(self, first: str, second: str) -> float:
+        """Return the p-value of the difference between two methods."""
+        mean, deviation = self._subtract(first, second)
+        p_value = _run_t_test(mean, deviation, self._seeds)
+        return max(p_value, self._run_tukey_test(mean, self._seeds)) if self._is_corrected(first, second) else p_value
+
+    def estimate_difference(self, first: str, second: str) -> tuple[float, float, float]:
+        """Return the mean of ``first - second``, and the 95% interval that excludes 0 if the two methods differ."""
+        mean, deviation = self._subtract(first, second)
+        half = half_width(deviation, self._seeds)
+        if self._is_corrected(first, second):
+            distance = _find_critical_range(self._methods, self._count_degrees_of_freedom(self._seeds))
+            half = max(half, distance * self._pooled_deviation / math.sqrt(self._seeds))
+        return mean, mean - half, mean + half
+
+    def count_seeds(self, first: str, second: str, difference: float) -> int:
+        """Estimate how many seeds detect a true ``difference`` between two methods with probability `POWER`."""
+        _, deviation = self._subtract(first, second)
+        # The few differences of one pair can be close together by chance.
+        deviation = max(deviation, math.sqrt(2) * self._pooled_deviation)
+
+        def is_enough(seeds: int) -> bool:
+            measured = difference - statistics.NormalDist().inv_cdf(POWER) * deviation / math.sqrt(seeds)
+            if measured <= half_width(deviation, seeds):
+                return False
+            return self._run_tukey_test(measured, seeds) < SIGNIFICANCE_LEVEL
+
+        limit = 2
+        while limit < MAX_SEEDS and not is_enough(limit):
+            limit *= 2
+        return bisect.bisect_left(range(limit), True, lo=limit // 2 + 1, key=is_enough)
+
+    def _subtract(self, first: str, second: str) -> tuple[float, float]:
+        """Return the mean and the standard deviation of two methods' differences, ignoring rounding in the latter."""
+        ours = self._values[first]
+        theirs = self._values[second]
+        differences = np.subtract(ours, theirs)
+        is_constant = np.ptp(differences) <= 1e-12 * np.abs([ours, theirs]).max()
+        return float(differences.mean()), 0.0 if is_constant else float(differences.std(ddof=1))
+
+    def _is_corrected(self, first: str, second: str) -> bool:
+        _, deviation = self._subtract(first, second)
+        return deviation > 0 and not (self._has_winner and self.best in (first, second))
+
+    def _count_degrees_of_freedom(self, seeds: int) -> int:
+        return (self._methods - 1) * (seeds - 1)
+
+    def _run_tukey_test(self, difference: float, seeds: int) -> float:
+        """Return the probability that the best and worst of equally good methods are more than ``difference`` apart."""
+        distance = abs(difference) * math.sqrt(seeds) / self._pooled_deviation if self._pooled_deviation else math.inf
+        return _compute_range_p_value(distance, self._methods, self._count_degrees_of_freedom(seeds))
+
+
+def _run_t_test(mean: float, deviation: float, seeds: int) -> float:
+    """Return the two-sided p-value of a paired t-test, from the mean and standard deviation of the differences."""
+    if deviation == 0:  # The t statistic is undefined.
+        return 0.0 if mean else 1.0
+    return 2 * float(stdtr(seeds - 1, -abs(mean) * math.sqrt(seeds) / deviation))
 
 
 @lru_cache(maxsize=4096)  # One evaluation takes 20 ms.
-def tukey_p_value(distance: float, groups: int, degrees_of_freedom: int) -> float:
-    """Return the p-value of Tukey's range test.
-
-    This is the probability that, among ``groups`` equally good methods, the best and worst means differ by more than
-    ``distance`` standard errors.
-    """
+def _compute_range_p_value(distance: float, groups: int, degrees_of_freedom: int) -> float:
     return float(studentized_range.sf(distance, groups, degrees_of_freedom))
+
+
+@lru_cache
+def _find_critical_range(groups: int, degrees_of_freedom: int) -> float:
+    """Return the distance between two means, in standard errors, above which Tukey's test finds a difference."""
+    return float(studentized_range.isf(SIGNIFICANCE_LEVEL, groups, degrees_of_freedom))

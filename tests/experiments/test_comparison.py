@@ -94,7 +94,7 @@ def test_table_counts_the_runs_that_reached_the_target() -> None:
 @pytest.mark.parametrize(
     ("early", "cell", "phrase"),
     [
-        ([[0.1, 0.6, 0.7], [0.1, 0.4, 0.6]], "≤ 125", "reached 50% in ≤ 2.50 virtual s"),
+        ([[0.1, 0.6, 0.7], [0.1, 0.4, 0.6]], "≤ 125", "reached 50% accuracy in ≤ 2.50 virtual s"),
         ([[0.5, 0.6, 0.7], [0.1, 0.4, 0.6]], "≤ 75", "before training in 1 of 2 runs"),
         ([[0.5, 0.6, 0.7], [0.6, 0.6, 0.7]], "before training", "before training in 2 of 2 runs"),
     ],
@@ -226,24 +226,28 @@ def test_table_fits_the_terminal(width: int) -> None:
 @pytest.mark.parametrize(
     ("times", "answer"),
     [
-        ([2.0, 2.0, 2.0], "is 2.00 times as fast as a to 50% (95% interval 2.00–2.00)"),
-        ([8.0, 9.0, 10.0], "is 0.45 times as fast as a to 50% (95% interval 0.34–0.59)"),
-        ([2.0, 4.0, 8.0], "against a is inconclusive: 1.00 times as fast to 50% (95% interval 0.18–5.59)"),
-        ([2.0], "against a is inconclusive with one seed: 2.00 times as fast to 50%"),
+        ([2.0, 2.0, 2.0], "is 2.00 times as fast as a to 50% accuracy (95% interval 2.00–2.00)"),
+        ([8.0, 9.0, 10.0], "is 0.45 times as fast as a to 50% accuracy (95% interval 0.34–0.59)"),
+        (
+            [2.0, 4.0, 8.0],
+            "against a is inconclusive: 1.00 times as fast to 50% accuracy (95% interval 0.18–5.59), "
+            "and detecting a 25% lead takes about 58 seeds",
+        ),
+        (
+            [2.0],
+            "against a is inconclusive with one seed: 2.00 times as fast to 50% accuracy, "
+            "and detecting a 25% lead often takes 8 seeds",
+        ),
         (
             [2.0, 2.0, float("inf")],
-            "missed 50% in 1 of 3 runs, and a reached 50% in every run. "
-            "<b> against a is inconclusive: 1.17 times the throughput (95% interval 0.12–11.76)",
+            "missed 50% accuracy in 1 of 3 runs, and a reached 50% accuracy in every run. "
+            "<b> against a is inconclusive: 1.17 times the throughput (95% interval 0.12–11.76), "
+            "and detecting a 25% lead takes about 102 seeds",
         ),
         (
             [float("inf")] * 3,
-            "missed 50% in 3 of 3 runs, and a reached 50% in every run. "
+            "missed 50% accuracy in 3 of 3 runs, and a reached 50% accuracy in every run. "
             "<b> has 0.40 times the throughput of a (95% interval 0.40–0.40)",
-        ),
-        (
-            [float("inf")],
-            "missed 50% in 1 of 1 run, and a reached 50% in every run. "
-            "<b> against a is inconclusive with one seed: 0.40 times the throughput",
         ),
     ],
 )
@@ -264,22 +268,44 @@ def test_verdict_names_a_baseline_that_missed_the_target() -> None:
     ]
     comparison = lu.Comparison("title", {"a": missed, "b": runs_with_times(4.0, 4.0)}, target=0.5)
     baseline, sentence, *_ = repr(comparison).splitlines()
-    assert baseline.startswith("a is the baseline and missed 50% in 2 of 2 runs; ")
-    assert sentence.startswith("b reached 50% in every run, and a missed 50% in 2 of 2 runs. b has 2.50 times the")
+    assert baseline.startswith("a is the baseline and missed 50% accuracy in 2 of 2 runs; ")
+    assert sentence.startswith(
+        "b reached 50% accuracy in every run, and a missed 50% accuracy in 2 of 2 runs. b has 2.50"
+    )
 
 
-def test_display_has_one_test_although_the_table_has_another() -> None:
-    times = {"DDP": (44, 60, 83), "PD-ASGD": (105, 22, 50), "LayUp": (24, 35, 53)}
+@pytest.mark.parametrize(
+    ("rival", "verdict", "sentence"),
+    [
+        ((105, 22, 50), "unclear", "LayUp against DDP is inconclusive"),
+        ((105, 160, 230), "slower", "LayUp is 1.70 times"),
+    ],
+)
+def test_sentences_and_table_follow_from_one_test(rival, verdict, sentence) -> None:
+    times = {"DDP": (44, 60, 83), "PD-ASGD": rival, "LayUp": (24, 35, 53)}
     comparison = lu.Comparison("title", {name: runs_with_times(*each) for name, each in times.items()}, target=0.5)
-    assert comparison.verdicts()["DDP"].startswith("unclear")  # Tukey's test pools the noise of PD-ASGD.
+    assert comparison.verdicts()["DDP"].startswith(verdict)  # Tukey's test pools the noise of an erratic PD-ASGD.
     assert comparison.verdicts()["DDP"] in str(comparison.table())
-    for text in (str(comparison), comparison._repr_html_()):
-        assert "LayUp is 1.70 times as fast as DDP" in text
-        assert "unclear" not in text
-        assert "the best" not in text
+    assert sentence in str(comparison)
+    assert sentence in comparison._repr_html_()
     comparison.diverged["LayUp"] = ["seed 3: far"]
-    assert "LayUp missed 50% in 1 of 4 runs, and DDP reached 50% in every run." in str(comparison)
+    assert "LayUp missed 50% accuracy in 1 of 4 runs, and DDP reached 50% accuracy in every run." in str(comparison)
     assert "LayUp against DDP is inconclusive, because some runs diverged" in str(comparison)
+
+
+@pytest.mark.parametrize(("hold", "lost"), [(1, "2 of 3"), (2, "1 of 3")])
+def test_verdict_names_the_metric_and_the_runs_that_lost_the_target_again(hold, lost) -> None:
+    curves = {"a": [[20, 12, 7, 6, 5, 5]] * 3, "b": [[20, 12, 7, 9, 7, 6], [20, 12, 7, 7, 7, 11], [20, 12, 7, 6, 5, 5]]}
+    results = {name: [replace(run, metric="loss") for run in runs_with_scores(*each)] for name, each in curves.items()}
+    steady, fallen, *notes = repr(lu.Comparison("title", results, target=8.0, hold=hold)).splitlines()
+    assert "lost" not in steady
+    assert "as fast to a loss of 8 (" in fallen
+    assert fallen.endswith(f" It lost the target again in {lost} runs.")
+    assert "first reached the target" in notes[-1]
+
+
+def test_cell_keeps_a_mean_on_one_line_with_its_deviation() -> None:
+    assert ">12.3&nbsp;±&nbsp;4.5<" in Table("title", COLUMNS, ROWS)._repr_html_()
 
 
 def test_display_without_a_target_compares_throughput_and_states_the_step_time() -> None:

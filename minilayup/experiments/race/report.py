@@ -6,7 +6,6 @@ from html import escape
 from statistics import fmean
 from typing import Any
 
-import numpy as np
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -33,8 +32,9 @@ BAR_STYLES: dict[str, dict[str, Any]] = {
 TICK_STYLES = {"write": ("update", GREEN, 0.37), "put": ("send", PINK, -0.37)}
 
 TIME_CAPTION = (
-    "Lines show the mean over seeds, and bands show the range. The thin line is the target. Each run is timed on its "
-    "own, so the mean curves can cross the target in another order than the table's."
+    "The rows at the top mark when each run first reached the target, and the geometric mean, which is the time in the "
+    "table. Lines show the mean over seeds, and bands show the range. A line jumps where the last run has stopped at "
+    "the target, and then shows only the runs that train to the end."
 )
 SAMPLES_CAPTION = "The same runs against samples. This ignores how long a sample takes, so it does not show the winner."
 TIMELINE_CAPTION = (
@@ -44,7 +44,7 @@ TIMELINE_CAPTION = (
 DELAY_CAPTION = " A thin gray bar is the delay that makes the straggler slow. It does not count as waiting."
 DETAILS_NOTE = (
     "These tables do not rank the methods. They show arithmetic means, also for methods that missed the target in some "
-    "runs, and the samples per second of whole runs."
+    "runs, and the samples per second up to the end of each run."
 )
 
 STYLE = """
@@ -84,7 +84,6 @@ summary { cursor: pointer; font-weight: 600; }
 def curves(comparison: Comparison, panels: Sequence[str] = ("seconds", "samples")) -> str:
     """Plot each method's test score against time and against samples, and return the plot as inline SVG.
 
-    The score axis fits the target and the last 80% of each run, where the methods are close together.
     In a notebook, display it with ``IPython.display.HTML(curves(comparison))``.
 
     Args:
@@ -95,26 +94,18 @@ def curves(comparison: Comparison, panels: Sequence[str] = ("seconds", "samples"
     metric = comparison.first_run.metric
     width, legend_columns = (WIDTH, 5) if len(panels) > 1 else (PANEL_WIDTH, 2)
     with plotting.use_style():
-        figure = Figure(figsize=(width, 4.0), layout="constrained")
-        figure.subplots(1, len(panels), sharey=True)
+        figure = Figure(figsize=(width, 4.8), layout="constrained")
+        figure.subplots(1, len(panels))
         for axes, x in zip(figure.axes, panels):
-            comparison.plot(x, axes)
-            axes.legend().remove()  # The panels share one legend.
-            axes.ignore_existing_data_limits = True
-            for line in axes.lines:
-                axes.update_datalim(np.asarray(line.get_xydata())[-9:])
-            if comparison.target is not None:
-                axes.axhline(comparison.target, color=plotting.INK, linewidth=0.6)
-        for axes in figure.axes:
-            axes.set_xlim(left=0)
-            axes.locator_params(nbins=5, steps=[1, 2, 5])
-            axes.label_outer()
-        if metric == "accuracy":
-            axes.yaxis.set_major_formatter(PercentFormatter(1))
+            comparison.plot(x, axes).legend().remove()  # The panels share one legend.
+            if axes.get_xscale() == "linear":
+                axes.locator_params("x", nbins=5, steps=[1, 2, 5])
+            if metric == "accuracy":
+                axes.yaxis.set_major_formatter(PercentFormatter(1))
         figure.legend(*axes.get_legend_handles_labels(), loc="outside upper left", ncols=legend_columns)
 
     spec = ".1%" if metric == "accuracy" else ".4g"
-    scores = [f"{name} {fmean(run.score for run in runs):{spec}}" for name, runs in comparison.completed.items()]
+    scores = [f"{name} {fmean(comparison._list_final_scores(name)):{spec}}" for name in comparison.completed]
     description = f"{comparison.title}. Test {metric} against {' and '.join(panels).replace('seconds', 'time')}."
     return plotting.render(figure, f"{description} Final {metric}: {', '.join(scores)}")
 
