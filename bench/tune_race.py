@@ -107,7 +107,8 @@ def tune_all() -> dict[str, Any]:
 def check(workers: int) -> dict[str, Any]:
     """Run the race on real threads, and return each method's number of diverged runs and its final accuracies."""
     race = lu.Sweep("The race")
-    runner.run_race(race, workers=workers, samples=SAMPLES, seeds=CHECKED_SEEDS, say=partial(print, flush=True))
+    say = partial(print, flush=True)
+    runner.run_race(race, workers=workers, samples=SAMPLES, seeds=CHECKED_SEEDS, whole_seeds=CHECKED_SEEDS, say=say)
     checked: dict[str, Any] = {}
     for condition, comparison in race.comparisons.items():
         checked[condition] = {}

@@ -9,7 +9,7 @@ from dataclasses import replace
 from statistics import geometric_mean
 
 from ..display.table import Table
-from .comparison import average_waiting, format_count, format_throughput, format_times
+from .comparison import average_waiting, format_throughput, format_times
 from .significance import SIGNIFICANCE_LEVEL
 from .sweep import Sweep
 
@@ -22,14 +22,15 @@ STRAGGLER_NOTE = (
 )
 RULE = (
     "A method wins if it reaches the target accuracy in every run, and significantly sooner than each other method "
-    f"that does (p < {SIGNIFICANCE_LEVEL}, paired by seed and corrected for the number of methods). Final accuracy "
-    "counts only if no other method does, and must then be significantly the highest."
+    f"that does (p < {SIGNIFICANCE_LEVEL}, paired by seed). A run's first crossing of the target counts. Final "
+    "accuracy counts only if no other method does, and must then be significantly the highest."
 )
 TABLE_NOTE = (
     "The time is the samples needed divided by the samples per second. All three are geometric means over the seeds, "
     "with the range of times in parentheses. Without a time, the samples per second are those of whole runs. 'waiting' "
     "is the fraction of a run in which threads waited for each other or for a batch. A small but steady gap can be "
-    "significant where a large but erratic one is not. More seeds can decide a close race."
+    "significant where a large but erratic one is not. Without a winner, 'slower' is corrected for the number of "
+    "methods. More seeds can decide a close race."
 )
 
 
@@ -97,63 +98,53 @@ class Standings:
         if not self.seconds:
             return f"no winner, because no method reached {contest.format_target()} accuracy in every run"
         if len(seeds) == 1:
-            return "too close to call, because one seed cannot tell a lead from noise (use --seeds 3 or more)"
+            return "too close to call, because one seed cannot tell a lead from noise (raise --seeds)"
         return ""
 
     def describe(self) -> str:
-        """Return one sentence that says who won and why, or why no method did."""
-        sentence = self.obstacle or self._describe_leaders()
-        if self._reference and self.seconds:
-            single = label_method("SGD")
-            alone = self._reference.seconds.get(single, math.inf)
-            if alone < min(self.seconds.values()):
-                sentence += f"; {single} took only {self._format_time(alone)}, but it never has a straggler"
-        return f"{self.label}: {sentence}."
+        """Return one sentence that says who won, and at most one more that says why and who lost the target again."""
+        outcome = self.obstacle or self._describe_leaders()
+        remarks = [self._explain_lead()] if len(self.leaders) == 1 < len(self.seconds) else []
+        if lost := [name for name in self.contest.completed if self.contest._count_lost_targets(name)]:
+            methods = _join(lost) if len(lost) <= 2 else f"{len(lost)} methods"
+            remarks.append(f"some runs of {methods} lost the target again")
+        second = ", and ".join(remarks)
+        return f"{self.label}: {outcome}." + (f" {second[0].upper()}{second[1:]}." if second else "")
 
     def _describe_leaders(self) -> str:
         first, *others = self.seconds
-        reached = f"reached {self.contest.format_target()} accuracy"
         times = {name: self._format_time(seconds) for name, seconds in self.seconds.items()}
         is_won = len(self.leaders) == 1
         if not others:
-            alone = f"{reached} in every run (in {times[first]})"
+            alone = f"reached {self.contest.format_target()} accuracy in every run"
             if is_won:
-                return f"{first} won, because only it {alone} before its samples ran out"
+                return f"{first} won, because only it {alone} (in {times[first]})"
             return f"too close to call: only {first} {alone}, but its final accuracy is not significantly the highest"
         if is_won:
-            second = others[0]
-            reason = self._explain_lead(first, second)
-            return f"{first} won: it {reached} in {times[first]}, against {times[second]} for {second}, {reason}"
+            return f"{first} won in {times[first]}, ahead of {others[0]} ({times[others[0]]})"
+        if len(self.leaders) > 3:
+            return f"too close to call between {len(self.leaders)} methods, led by {first} ({times[first]})"
+        return f"too close to call between {_join([f'{name} ({times[name]})' for name in self.leaders])}"
 
-        *tied, last = (f"{name} ({times[name]})" for name in self.leaders)
-        sentence = (
-            f"too close to call between {', '.join(tied)} and {last}, whose differences in time to "
-            f"{self.contest.format_target()} accuracy may be noise"
+    def _explain_lead(self) -> str:
+        """State the larger of the two factors in the winner's lead over the second: throughput or samples needed."""
+        winner, second, *_ = self.seconds
+        samples = self.samples[winner] / self.samples[second]
+        throughput = samples * self.seconds[second] / self.seconds[winner]
+        if 1 / samples > throughput:
+            return f"it needed {1 - samples:.0%} fewer samples"
+        ours, theirs = (self.contest.results[name][0].threads for name in (winner, second))
+        return f"it had {throughput:.2f} times the throughput" + f" with {ours} threads against {theirs}" * (
+            ours > theirs
         )
-        if losers := [name for name in others if name not in self.leaders]:
-            loser = losers[-1]
-            sentence += f"; {loser} ({times[loser]}) lost to {first}, {self._explain_lead(first, loser)}"
-        return sentence
 
-    def _explain_lead(self, name: str, rival: str) -> str:
-        """Split a lead into its two factors, throughput and samples needed, and state the larger one first."""
-        samples = self.samples[name] / self.samples[rival]
-        throughput = samples * self.seconds[rival] / self.seconds[name]
-        faster = f"trained {throughput:.2f} times as many samples per second"
-        pair = self.contest.results[name], self.contest.results[rival]
-        ours, theirs = (runs[0].threads for runs in pair)
-        if (ours - theirs) * (throughput - 1) > 0:
-            faster += f" (with {format_count(ours, 'thread')} against {theirs})"
-        elif ours == theirs and self.contest.first_run.trace.on:
-            ours, theirs = (round(100 * average_waiting(runs)) for runs in pair)
-            if (theirs - ours) * (throughput - 1) > 0:
-                faster += f" (waiting {ours}% of the time against {theirs}%)"
-
-        fewer = f"needed {abs(samples - 1):.0%} {'fewer' if samples < 1 else 'more'} samples"
-        (minor_gain, minor), (_, major) = sorted([(throughput, faster), (1 / samples, fewer)])
-        if round(minor_gain, 2) == 1:
-            return f"because {name} {major}"
-        return f"because {name} {major}{' and' if minor_gain > 1 else ', although it'} {minor}"
+    def _compare_with_single_worker(self) -> list[str]:
+        """Return a table note if training without the straggler, on one worker, beats every method."""
+        single = label_method("SGD")
+        alone = self._reference.seconds.get(single, math.inf) if self._reference else math.inf
+        if alone < min(self.seconds.values(), default=0):
+            return [f"Without a straggler, {single} took only {self._format_time(alone)}."]
+        return []
 
     def _format_time(self, seconds: float) -> str:
         return f"{format_times([seconds])} {self.contest.first_run.unit_label}"
@@ -184,7 +175,7 @@ class Standings:
                 cells[contest.aim("samples")] = f"{self.samples[name]:,.0f}"
                 cells[throughput] = f"{self.samples[name] / self.seconds[name]:,.0f}"
             rows.append([name, *(cells.get(column, "–") for column in columns)])
-        return Table(self.label, columns=["method", *columns], rows=rows)
+        return Table(self.label, columns=["method", *columns], rows=rows, notes=self._compare_with_single_worker())
 
     def format_result(self, name: str) -> str:
         """Return a method's result in a few words, such as "winner" or "1 of 3 missed"."""
@@ -198,6 +189,11 @@ class Standings:
         if name in self.leaders:
             return "winner" if len(self.leaders) == 1 else "too close to call"
         return "slower"
+
+
+def _join(names: list[str]) -> str:
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def judge_race(race: Sweep) -> list[Standings]:

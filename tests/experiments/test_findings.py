@@ -38,37 +38,53 @@ def test_any_method_can_win(winner) -> None:
     (first, result), *others = get_results(standings)
     assert first == {"SGD": "single-worker SGD", "SyncSGD": "synchronous SGD"}.get(winner, winner)
     assert [result, *{result for _, result in others}] == ["winner", "slower"]
-    assert standings.describe().startswith(
-        f"No straggler: {first} won: it reached 50% accuracy in 4.10 s, against 8.23"
-    )
+    assert standings.describe().startswith(f"No straggler: {first} won in 4.10 s, ahead of ")
 
 
 @pytest.mark.parametrize(
     ("ours", "reason"),
     [
-        ({}, "trained 2.01 times as many samples per second"),
-        ({"waiting": [0.02]}, "trained 2.01 times as many samples per second (waiting 2% of the time against 40%)"),
-        ({"waiting": [0.9]}, "trained 2.01 times as many samples per second"),
-        ({"threads": 3}, "trained 2.01 times as many samples per second (with 3 threads against 1)"),
-        ({"samples": 0.498}, "needed 50% fewer samples"),
-        ({"samples": 0.6}, "needed 40% fewer samples and trained 1.20 times as many samples per second"),
-        ({"samples": 0.25}, "needed 75% fewer samples, although it trained 0.50 times as many samples per second"),
-        ({"samples": 1.5}, "trained 3.01 times as many samples per second, although it needed 50% more samples"),
+        ({}, "had 2.01 times the throughput"),
+        ({"threads": 3}, "had 2.01 times the throughput with 3 threads against 1"),
+        ({"samples": 0.6}, "needed 40% fewer samples"),
+        ({"samples": 0.8}, "had 1.61 times the throughput"),
+        ({"samples": 0.25}, "needed 75% fewer samples"),
+        ({"samples": 1.5}, "had 3.01 times the throughput"),
     ],
 )
 def test_reason_follows_the_measurements(ours, reason) -> None:
-    standings = judge(B=make_runs(SLOW, waiting=[0.4]), A=make_runs(FAST, **{"waiting": [0.4], **ours}))
-    assert standings.describe().endswith(f" for B, because A {reason}.")
+    standings = judge(B=make_runs(SLOW), A=make_runs(FAST, **ours))
+    assert standings.describe() == f"No straggler: A won in 4.10 s, ahead of B (8.23 s). It {reason}."
+
+
+@pytest.mark.parametrize(
+    ("times", "ending"),
+    [
+        (SLOW, "ahead of B (8.23 s). It had 2.01 times the throughput, and some runs of B lost the target again."),
+        (FAST, "between A (4.10 s) and B (4.10 s). Some runs of B lost the target again."),
+    ],
+)
+def test_verdict_names_a_method_that_lost_the_target_again(times, ending) -> None:
+    first, *others = make_runs(times)
+    fallen = replace(first, points=[*first.points[:-1], replace(first.points[-1], score=0.4)])
+    assert judge(A=make_runs(FAST), B=[fallen, *others]).describe().endswith(ending)
+
+
+def test_verdict_counts_the_methods_of_a_wide_tie() -> None:
+    standings = judge(**{name: make_runs(FAST) for name in "ABCDE"})
+    assert standings.describe() == "No straggler: too close to call between 5 methods, led by A (4.10 s)."
+
+
+def test_winner_needs_only_its_paired_tests() -> None:
+    erratic = make_runs([50.0, 70.0, 100.0])  # Tukey's test would pool this noise, and find no lead of A over B.
+    assert "A won" in judge(A=make_runs(FAST), B=make_runs([4.5, 4.6, 4.7]), C=erratic).describe()
 
 
 @pytest.mark.parametrize("close", [FAST, [4.3, 3.9, 4.4]], ids=["tie", "noise"])
 def test_lead_within_the_noise_is_too_close_to_call(close) -> None:
     standings = judge(C=make_runs(SLOW), A=make_runs(FAST), B=make_runs(close))
     assert get_results(standings) == [("A", "too close to call"), ("B", "too close to call"), ("C", "slower")]
-    assert re.match(
-        r"No straggler: too close to call between A \(4.10 s\) and B .*; C \(8.23 s\) lost to A, because A trained",
-        standings.describe(),
-    )
+    assert re.fullmatch(r"No straggler: too close to call between A \(4.10 s\) and B \(.{6}\)\.", standings.describe())
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -78,7 +94,7 @@ def test_table_bars_and_sentence_agree_with_the_significance_test(seed) -> None:
     results = get_results(standings)
     behind = {name for name, verdict in standings.contest.rank().items() if verdict.is_behind}
     assert {name for name, result in results if result == "slower"} == behind
-    assert (" won: " in standings.describe()) == (len(behind) == 2)
+    assert (" won in " in standings.describe()) == (len(behind) == 2)
     assert re.findall(r"(\w) +#+ \d+ s, (.+)", preview.format_bars(standings)) == results
 
 
@@ -133,8 +149,8 @@ def test_upper_bound_names_no_winner() -> None:
 def test_single_worker_does_not_compete_with_a_straggler(single) -> None:
     _, slowed = judge_race(race_with_times(SGD=(single, single), A=(FAST, FAST), B=(FAST, SLOW)))
     assert get_results(slowed) == [("A", "winner"), ("B", "slower")]
-    remark = "; single-worker SGD took only 1.00 s, but it never has a straggler."
-    assert slowed.describe().endswith(remark) == ("SGD" in slowed.describe()) == (single[0] == 1)
+    assert slowed.tabulate().notes == ["Without a straggler, single-worker SGD took only 1.00 s."] * (single[0] == 1)
+    assert "SGD" not in slowed.describe()
 
 
 @pytest.mark.parametrize("workers", [2, 3, 4, 8])

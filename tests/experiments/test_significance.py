@@ -1,40 +1,94 @@
 """Tests for the significance tests and their verdicts."""
 
+import math
+import re
+from pathlib import Path
+
 import numpy as np
 import pytest
 from scipy import stats
 
-from minilayup.experiments.significance import Verdict, compare_with_best
+from minilayup.experiments.race.runner import SEEDS
+from minilayup.experiments.significance import PairedTest, Verdict
+
+NOTEBOOK = Path(__file__).parents[2] / "notebooks" / "quick_gpu_experiment.ipynb"
+NOISE = 0.15  # The standard deviation of the log time to the target, in a race on two cores.
+
+
+def draw_tests(times, seeds=SEEDS, noise=NOISE, count=400):
+    """Yield the tests of simulated comparisons, in which the methods "0", "1" and so on truly take these times."""
+    rng = np.random.default_rng(0)
+    for _ in range(count):
+        logs = np.log(times)[:, None] + rng.normal(0, noise, (len(times), seeds)) + rng.normal(size=seeds)
+        yield PairedTest({str(k): list(row) for k, row in enumerate(logs)}, least=True)
+
+
+def differ(test, first, second):
+    _, low, high = test.estimate_difference(first, second)
+    return not low <= 0 <= high
+
+
+def has_winner(test):
+    return all(differ(test, name, test.best) for name in "01234" if name != test.best)
 
 
 def test_two_methods_are_compared_by_a_paired_t_test() -> None:
     a = [1.0, 2.0, 3.0, 4.5]
     b = [1.5, 2.25, 3.75, 5.0]
-    best, p_values = compare_with_best({"a": a, "b": b}, least=True)
-    assert best == "a"
-    assert p_values == {"b": pytest.approx(stats.ttest_rel(a, b).pvalue)}
-    t = 0.5 / (np.std([0.5, 0.25, 0.75, 0.5], ddof=1) / 2)  # Mean difference over its standard error.
-    assert p_values["b"] == pytest.approx(2 * stats.t.sf(t, df=3))
-    assert compare_with_best({"a": a, "b": b}, least=False)[0] == "b"
+    test = PairedTest({"a": a, "b": b}, least=True)
+    expected = stats.ttest_rel(a, b)
+    assert test.best == "a"
+    assert test.compute_p_value("b", "a") == pytest.approx(expected.pvalue)
+    assert test.estimate_difference("a", "b") == pytest.approx((-0.5, *expected.confidence_interval()))
+    assert PairedTest({"a": a, "b": b}, least=False).best == "b"
 
-    _, p_values = compare_with_best({"a": a, "same": a, "always 1 more": [value + 1 for value in a]}, least=True)
-    assert p_values == {"same": 1.0, "always 1 more": 0.0}
+    test = PairedTest({"a": a, "same": a, "always 1 more": [value + 1 for value in a]}, least=True)
+    assert [test.compute_p_value(name, "a") for name in ("same", "always 1 more")] == [1.0, 0.0]
+    assert test.count_seeds("a", "same", 0.1) == 2
 
 
-@pytest.mark.exhaustive
-def test_false_positives_are_rare_and_real_differences_are_detected() -> None:
-    rng = np.random.default_rng(0)
-    false_positives = 0
-    detections = 0
-    for _ in range(40):
-        values = rng.normal(size=(6, 4)) + rng.normal(size=4)  # Each seed's effect is shared by all methods.
-        equal = {str(k): list(runs) for k, runs in enumerate(values)}
-        _, p_values = compare_with_best(equal, least=True)
-        false_positives += min(p_values.values()) < 0.05
-        _, p_values = compare_with_best({**equal, "0": list(values[0] - 8)}, least=True)
-        detections += p_values["1"] < 0.05
-    assert false_positives <= 4
-    assert detections >= 38
+def test_interval_excludes_zero_exactly_if_the_difference_is_significant() -> None:
+    tests = list(draw_tests([1, 1.3, 1.3, 1.3, 1.6], seeds=5, count=12))
+    assert {has_winner(test) for test in tests} == {False, True}
+    for test in tests:
+        for pair in ("01", "14"):
+            assert differ(test, *pair) == (test.compute_p_value(*pair) < 0.05)
+
+
+def test_race_finds_a_lead_of_a_quarter_two_times_in_three() -> None:
+    def count_wins(seeds):
+        return np.mean([has_winner(test) and test.best == "0" for test in draw_tests([1, *[1.25] * 4], seeds)])
+
+    assert count_wins(SEEDS) > 2 / 3
+    assert count_wins(3) < 0.1
+
+
+def test_notebook_finds_a_lead_of_a_quarter_over_its_baseline_two_times_in_three() -> None:
+    seeds = int(re.search(r'"seeds = (\d+)', NOTEBOOK.read_text("utf-8"))[1])
+    tests = draw_tests([1, *[1.25] * 4], seeds, noise=0.19)  # Its short runs in processes are noisier than the race's.
+    assert np.mean([differ(test, "0", "1") for test in tests]) > 2 / 3
+
+
+def test_race_rarely_splits_a_tie_and_calls_twice_the_time_slower() -> None:
+    tests = list(draw_tests([1, 1, 2, 2, 2]))
+    assert np.mean([has_winner(test) for test in tests]) < 0.07
+    assert all(differ(test, "4", test.best) for test in tests)
+
+
+@pytest.mark.parametrize("seeds", [3, 10])
+def test_equal_methods_rarely_differ_from_the_baseline_or_from_the_best(seeds) -> None:
+    tests = list(draw_tests([1] * 5, seeds))
+    assert np.mean([any(differ(test, name, "0") for name in "1234") for test in tests]) < 0.05
+    assert np.mean([any(differ(test, name, test.best) for name in "01234") for test in tests]) < 0.06
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("methods", "noise"), [(2, 0.2), (5, 0.12), (5, 0.3)])
+def test_stated_number_of_seeds_detects_the_lead_about_two_times_in_three(methods, noise) -> None:
+    (pilot,) = draw_tests([1] * methods, seeds=300, noise=noise, count=1)
+    seeds = pilot.count_seeds("0", "1", math.log(1.25))
+    tests = draw_tests([1, *[1.25] * (methods - 1)], seeds, noise)
+    assert 0.62 < np.mean([differ(test, "0", "1") for test in tests]) < 0.85
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """The first stage of `minilayup race`: a preview with four workers on the virtual clock, with and without a straggler.
 
-It takes half a minute on two cores and gives the same results on every machine, because it uses no wall-clock time.
+It takes 20 seconds on two cores and gives the same results on every machine, because it uses no wall-clock time.
 Each run stops when the averaged model reaches the target accuracy. A bar shows how much virtual time that took.
 """
 
@@ -26,7 +26,7 @@ TARGET = 0.80
 MAX_SAMPLES = 40_000
 BATCH_SIZE = 32
 WARM_UP_SAMPLES = 2_000
-SEEDS = 6  # The most that fit into half a minute.
+SEEDS = 4  # They show the straggler's effect. The full race has the time for close decisions.
 SECONDS_PER_MARK = 40.0  # Virtual seconds per character of a bar.
 
 
@@ -44,6 +44,7 @@ def make_trial(task: Task, method: Method, rule: Rule, condition: str, seed: int
         target=TARGET,
         batch_size=BATCH_SIZE,
         evaluate_every=1_000,
+        score_worker0=False,
         seed=seed,
         rule=rule,
         schedule=WarmUp(WARM_UP_SAMPLES),

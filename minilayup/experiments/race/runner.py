@@ -4,17 +4,19 @@ Every method has had the same tuning budget for its learning rate, momentum and 
 does not use. ``bench/tune_race.py`` runs this search and writes ``data/results/race_rates.json``.
 """
 
-import itertools
 import math
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
 from multiprocessing import get_all_start_methods
 from typing import Any
 
 from ...core.gpu import is_gpu
 from ...data.datasets import shipped_folder
 from ...display.json_output import machine_info
+from ...display.progress import progress_bar
 from ...errors import ArgumentError, choose, positive_int
 from ...methods import PDASGD, SGD, Hogwild, LayUp, Method, SyncSGD
 from ...rules import SGD as SGDRule
@@ -22,20 +24,30 @@ from ...rules import Cosine, WarmUp
 from ...runtime.run import Diverged
 from ...tasks import fashion_mnist
 from ...trainer.config.devices import check_devices
+from ...trainer.results.result import MissingModel
 from ...trainer.train import ENGINES
+from ..compare import record_outcome, trial
 from ..comparison import Comparison, format_count, format_times
 from ..findings import SLOWDOWN, label_method
-from ..sweep import Sweep, sweep
-from ..trials import Outcome
+from ..offload import release_state
+from ..options import check_trial, show_warnings_once
+from ..sweep import Sweep
+from ..trials import Outcome, Trial
 from .tuned import read_tuned
 
 TARGET = 0.80
+SEEDS = 11
+WHOLE_SEEDS = 2  # Their runs continue past the target, for the final accuracy.
+STOPPED_COST = 0.4  # Of a run that stops at the target, relative to a whole run. It estimates the time left.
+EVALUATE_EVERY = 1_600  # Samples. No run reaches the target that early, within the warm-up.
 WARM_UP = 2_000  # Samples, for all methods. Stale gradients do the most harm right after initialization.
 RATES = "results/race_rates.json"
 METHODS_NOTE = (
     "LayUp averages two-way in every batch (probability=1.0). F and B count the forward and backward threads of "
     "PD-ASGD, which has at least three. Its straggler is a backward thread."
 )
+
+RunKey = tuple[str, str, int]  # The condition, the method and the seed.
 
 
 def default_workers() -> int:
@@ -81,7 +93,8 @@ def run_race(
     workers: int = 2,
     model: str = "cnn",
     samples: int = 16_000,
-    seeds: int = 3,
+    seeds: int = SEEDS,
+    whole_seeds: int = WHOLE_SEEDS,
     engine: str = "threads",
     devices: Sequence[str] | None = None,
     equal_rate: float | None = None,
@@ -94,8 +107,9 @@ def run_race(
         race: The sweep to fill in place, so that finished runs survive an interrupt.
         workers: Threads per method.
         model: Name of a Fashion-MNIST model.
-        samples: Training samples per run.
+        samples: Training samples of a whole run.
         seeds: Runs per method and condition.
+        whole_seeds: How many of those are whole runs. The others stop at the target.
         engine: Engine name, as in `minilayup.train`.
         devices: Devices to train on, as in `minilayup.compare`.
         equal_rate: One learning rate for all methods instead of the tuned rates. This handicaps synchronous SGD, which
@@ -108,7 +122,30 @@ def run_race(
     task = fashion_mnist(model=model)
     methods = contestants(workers)
 
-    conditions: dict[str, dict[str, Any]] = {}
+    resolved = check_devices(devices, virtual=engine == "virtual", threads=workers)
+    options: dict[str, Any] = {
+        "samples": samples,
+        "schedule": make_schedule(samples),
+        "engine": engine,
+        "devices": list(map(str, resolved)),
+        "evaluate_every": min(EVALUATE_EVERY, max(1, samples // 10)),
+        "score_worker0": False,
+    }
+    race.notes.append(METHODS_NOTE)
+    if positive_int("seeds", seeds) > whole_seeds:
+        race.notes.append(
+            f"The runs of the first {format_count(whole_seeds, 'seed')} train on all {samples:,} samples, and give the "
+            "final accuracy. The others stop at the target."
+        )
+    if is_gpu(resolved[0]):
+        options |= {"layers": "block", "trace": False}
+        race.notes.append(
+            "On GPUs, all methods run with layers='block' and trace=False, which takes the least host time. "
+            "Staleness, waiting and timelines are therefore not recorded."
+        )
+
+    comparisons = {}
+    trials: dict[RunKey, Trial] = {}
     for condition, slow in (("equal", {}), ("slowed", {workers - 1: SLOWDOWN})):
         if equal_rate is None:
             tuned, note = read_tuned(shipped_folder() / RATES, methods, workers, condition)
@@ -118,70 +155,65 @@ def run_race(
         note += f" The warm-up lasts {WARM_UP:,} samples, and a cosine decay follows."
         # The title is the only label of a condition in results.json, so scripts may depend on its wording.
         speeds = f"thread {workers - 1} is {SLOWDOWN:g} times slower" if slow else "all workers equally fast"
-        comparison = Comparison(f"{task.name}: {speeds}", results={}, target=TARGET, notes=[note])
-        conditions[condition] = {
-            "methods": {name: method for name, (method, _) in tuned.items()},
-            "rule": {name: rule for name, (_, rule) in tuned.items()},
-            "slow": slow,
-            "into": comparison,
-        }
+        comparisons[condition] = Comparison(f"{task.name}: {speeds}", {name: [] for name in methods}, TARGET, [note])
+        for seed in range(seeds):  # The methods take turns, so that a change in machine load affects all of them.
+            target = None if seed < whole_seeds else TARGET
+            for name, (method, rule) in tuned.items():
+                if (condition, name) != ("slowed", "SGD"):
+                    run_options = {**options, "rule": rule, "slow": slow, "seed": seed, "target": target}
+                    trials[condition, name, seed] = trial(task, method, **run_options)
 
-    runs = len(methods) * len(conditions) * positive_int("seeds", seeds)
-    resolved = check_devices(devices, virtual=engine == "virtual", threads=workers)
-    race.notes.append(METHODS_NOTE)
-    options: dict[str, Any] = {}
-    if is_gpu(resolved[0]):
-        options = {"layers": "block", "trace": False}
-        race.notes.append(
-            "On GPUs, all methods run with layers='block' and trace=False, which takes the least host time. "
-            "Staleness, waiting and timelines are therefore not recorded."
+    with show_warnings_once():
+        for name in methods:
+            check_trial(trials["equal", name, 0], name)
+        first()
+        say(
+            f"{len(trials)} runs of up to {samples:,} samples: {len(methods)} methods with "
+            f"{format_count(seeds, 'seed')} each, first without and then with a straggler ({SLOWDOWN:g} times slower)."
         )
-
-    first()
-    say(
-        f"{runs} runs of {samples:,} samples: {len(methods)} methods with {format_count(seeds, 'seed')} each, first "
-        f"without and then with a straggler ({SLOWDOWN:g} times slower)."
-    )
-    sweep(
-        task,
-        methods,
-        conditions,
-        into=race,
-        target=TARGET,
-        samples=samples,
-        seeds=seeds,
-        schedule=make_schedule(samples),
-        engine=engine,
-        devices=devices,
-        done=make_run_logger(runs, say),
-        progress=sys.stderr.isatty(),  # In a log file, one line per run is enough.
-        **options,
-    )
+        _run_trials(race, comparisons, trials, say)
 
 
-def make_run_logger(runs: int, echo: Callable[[str], object]) -> Callable[[str, Outcome], None]:
-    """Return a callback for `compare` that prints each run's outcome and the estimated time until all ``runs`` end."""
+def _run_trials(
+    race: Sweep, comparisons: Mapping[str, Comparison], trials: Mapping[RunKey, Trial], say: Callable[[str], object]
+) -> None:
+    """Run a race's trials in order, record their outcomes, and print each with the estimated time until the end."""
+    seeds = sorted({seed for _, _, seed in trials})
+    costs = [1 if each.options["target"] is None else STOPPED_COST for each in trials.values()]
     start = time.monotonic()
-    counter = itertools.count(1)
+    # In a log file, one line per run is enough.
+    with closing(progress_bar(len(trials), "runs", "Race", sys.stderr.isatty())) as run_bar:
+        for count, ((condition, name, seed), each) in enumerate(trials.items(), start=1):
+            race.comparisons[condition] = comparisons[condition]
+            outcome = each.run()
+            if not isinstance(outcome, Diverged):  # A race has a hundred runs, and needs none of their weights.
+                release_state(outcome)
+                outcome = replace(outcome, model=MissingModel())
+            for key in comparisons if name == "SGD" else [condition]:  # Single-worker SGD never has a straggler.
+                record_outcome(comparisons[key], name, outcome, seed=seed, seed_order=seeds)
 
-    def on_run_end(name: str, outcome: Outcome) -> None:
-        count = next(counter)
-        if isinstance(outcome, Diverged):
-            status = "diverged"
-        else:
-            seconds = outcome.to_target(TARGET)
-            status = f"{TARGET:.0%} after {format_times([seconds])} {outcome.unit_label}"
-            if math.isinf(seconds):
-                status = f"missed {TARGET:.0%}"
-            if outcome.settings["slow"]:
-                status += " with a straggler"
-            status += f", final accuracy {outcome.score:.1%}"
+            seconds_left = (time.monotonic() - start) * sum(costs[count:]) / sum(costs[:count])
+            line = f"{count:>3} of {len(trials)}  {label_method(name)}: {_describe_outcome(outcome)}"
+            run_bar.update()
+            with run_bar.external_write_mode():
+                say(line + _format_time_left(seconds_left))
 
-        remaining = (time.monotonic() - start) / count * (runs - count)
-        if remaining >= 60:
-            status += f"; about {remaining / 60:.0f} min left"
-        elif remaining:
-            status += f"; about {remaining:.0f} s left"
-        echo(f"{count:>3} of {runs}  {label_method(name)}: {status}")
 
-    return on_run_end
+def _describe_outcome(outcome: Outcome) -> str:
+    if isinstance(outcome, Diverged):
+        return "diverged"
+    seconds = outcome.to_target(TARGET)
+    status = f"{TARGET:.0%} after {format_times([seconds])} {outcome.unit_label}"
+    if math.isinf(seconds):
+        status = f"missed {TARGET:.0%}"
+    if outcome.settings["slow"]:
+        status += " with a straggler"
+    if outcome.settings["target"] is None:
+        status += f", final accuracy {outcome.score:.1%}"
+    return status
+
+
+def _format_time_left(seconds: float) -> str:
+    if seconds >= 60:
+        return f"; about {seconds / 60:.0f} min left"
+    return f"; about {seconds:.0f} s left" if seconds else ""
