@@ -1,5 +1,6 @@
 """Options, error handling and argument parsing that several CLI commands share."""
 
+import itertools
 import os
 import shutil
 import tempfile
@@ -83,6 +84,20 @@ def output_folder(path: Path, *files: str) -> Path:
             f"out={str(target)!r} cannot be written to ({error.strerror}). Choose another folder."
         ) from None
     return path
+
+
+def keep_earlier_results(folder: Path, *files: str) -> None:
+    """Rename the ``files`` of an earlier command, such as ``report.html`` to ``report.1.html``.
+
+    They all get the first number that none of them has, so that the files of one command stay together.
+    """
+    paths = [folder / name for name in files]
+    for count in itertools.count(1):
+        kept = {path: path.with_stem(f"{path.stem}.{count}") for path in paths}
+        if not any(map(os.path.lexists, kept.values())):
+            break
+    if renamed := [str(path.rename(kept[path])) for path in paths if path.is_file()]:
+        typer.echo(f"Kept the earlier results as {', '.join(renamed)}")
 
 
 def print_table(table: Table) -> None:

@@ -21,6 +21,7 @@ from .common import (
     Probability,
     apply_probability,
     has_one_thread,
+    keep_earlier_results,
     make_method,
     output_folder,
     plain_errors,
@@ -28,6 +29,7 @@ from .common import (
 )
 from .presets import print_comparison, run_preset
 
+FILES = ("runs.csv", "results.json")
 DEFAULT_CACHE = Path("runs/cache")
 DEFAULT_OPTIONS: dict[str, Any] = {"samples": 12_800, "seeds": 3, "batch_size": 32, "target": 0.75, "engine": "virtual"}
 Cache = Annotated[Path, typer.Option(help="Folder that caches finished runs, so that an interrupted command resumes.")]
@@ -106,7 +108,7 @@ def _run_comparison(
     """Compare methods with the command-line options that were given. ``options`` are passed to `minilayup.compare`."""
     if unused := [f"--{name}" for name in options if name in ("device", "workload", "download")]:
         raise ArgumentError(f"Only --preset paper takes {', '.join(unused)}. Add that preset, or omit them.")
-    out = output_folder(out, "runs.csv", "results.json")
+    out = output_folder(out, *FILES)
     if not methods:
         raise ArgumentError("No methods to compare. Name at least one, as in 'minilayup compare sync-sgd layup'.")
     if workers is None:
@@ -124,6 +126,7 @@ def _run_comparison(
 
     typer.echo("\n".join(comparison._describe_methods()))
     print_table(comparison._tabulate())
+    keep_earlier_results(out, *FILES)
     csv_path = comparison.to_csv(out / "runs.csv")
     json_path = comparison.to_json(out / "results.json")
     typer.echo(f"Wrote {csv_path}, {json_path}")
@@ -148,4 +151,5 @@ def exchanges(
         )
         typer.echo(f"\n{sweep.table()}")
         if folder:
+            keep_earlier_results(folder, "exchanges.json")
             (folder / "exchanges.json").write_text(serialize_sweep(sweep), encoding="utf-8")

@@ -1,5 +1,6 @@
 """The predefined experiments of ``minilayup compare --preset``."""
 
+import functools
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +16,7 @@ from ..experiments.paper import regimes, report, scaling
 from ..experiments.paper.protocol import Protocol, Study
 from ..experiments.paper.rows import PROTOCOL, make_simulated_rows
 from ..experiments.paper.workloads import WORKLOADS, make_workload_rows
-from .common import output_folder, parse_devices, print_table
+from .common import keep_earlier_results, output_folder, parse_devices, print_table
 lazy from ..display import plotting
 
 # The options that each preset accepts. Its other settings are fixed.
@@ -24,6 +25,8 @@ PRESET_OPTIONS = {
     "scale": ("seeds", "samples", "target", "configurations", "workers"),
     "baselines": (),
 }
+SCALE_FILES = ("scale.json", "regimes.svg", "scaling.svg")
+BASELINES_FILES = ("baselines.md", "baselines.json", "baselines.csv")
 
 
 def run_preset(preset: str, out: Path, cache: Path, **given: Any) -> None:
@@ -60,6 +63,7 @@ def _run_paper(
 
     out = output_folder(out, *report.FILES)
     parts = report.read_parts(out)
+    keep_earlier = functools.cache(lambda: keep_earlier_results(out, *report.FILES))  # Only before the first write.
     if is_simulated:
         study = Study(replace(PROTOCOL, **changes), cache)
         typer.echo("Testing the claims on the virtual clock. If interrupted, the same command resumes.")
@@ -77,9 +81,11 @@ def _run_paper(
                 typer.echo(f"Skipping {name}, which needs --download or a copy of its data: {error}", err=True)
                 continue
             parts[name] = report.make_part(study, make_workload_rows(study, WORKLOADS[name], task, devices, workers))
+            keep_earlier()
             report.write_parts(parts, out)
 
     typer.echo(report.render_text(parts))
+    keep_earlier()
     return report.write_parts(parts, out)
 
 
@@ -87,10 +93,11 @@ def _run_scale(out: Path, cache: Path, workers: int = max(scaling.WORKERS), **ch
     """Measure and draw the fastest method by condition, and the scaling up to ``workers`` workers."""
     positive_int("workers", workers, at_least=2)
     study = Study(Protocol(**changes), cache)
-    out = output_folder(out, "scale.json", "regimes.svg", "scaling.svg")
+    out = output_folder(out, *SCALE_FILES)
     cells = regimes.measure_regimes(study)
     points = scaling.measure_scaling(study, [*(count for count in scaling.WORKERS if count < workers), workers])
 
+    keep_earlier_results(out, *SCALE_FILES)
     (out / "scale.json").write_text(format_json(study.to_dict(regimes=cells, scaling=points)), encoding="utf-8")
     with plotting.use_style():
         figures = {
@@ -114,8 +121,9 @@ def print_comparison(comparison: Comparison) -> None:
 
 
 def _run_baselines(out: Path, cache: Path) -> list[Path]:
-    out = output_folder(out, "baselines.md", "baselines.json", "baselines.csv")
+    out = output_folder(out, *BASELINES_FILES)
     sweeps = baselines.compare_baselines(cache, finished=print_comparison)
     for sweep in sweeps.values():
         typer.echo(f"\n{sweep.table()}")
+    keep_earlier_results(out, *BASELINES_FILES, *(path.name for path in out.glob("baselines_*[a-z].svg")))
     return baselines.write(sweeps, out)

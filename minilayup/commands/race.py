@@ -11,11 +11,21 @@ from ..experiments.race import preview, runner
 from ..experiments.race.cpu_headroom import check_cpu_headroom
 from ..experiments.race.replay import encode_race
 from ..experiments.sweep import Sweep
-from .common import ENGINE_HELP, FASHION_MNIST_MODELS, Device, output_folder, parse_devices, plain_errors, print_table
+from .common import (
+    ENGINE_HELP,
+    FASHION_MNIST_MODELS,
+    Device,
+    keep_earlier_results,
+    output_folder,
+    parse_devices,
+    plain_errors,
+    print_table,
+)
 lazy from ..course.figures.replay import Replay
 lazy from ..experiments.race import report  # It imports matplotlib.
 lazy from ..experiments.race.report import render_paragraphs, render_tables
 
+FILES = ("results.json", "opening.json", "report.html")
 PREVIEW_NOTE = (
     "The preview is a separate race of three methods on a small MLP, with its own learning rates and sample budget, "
     "so its winner can differ from that of the full race."
@@ -27,8 +37,11 @@ def race(
         int | None, typer.Option(help="Workers per method. Default: 4 with at least 4 CPU cores, otherwise 2.")
     ] = None,
     model: Annotated[str, typer.Option(help=f"Model to train: {FASHION_MNIST_MODELS}.")] = "cnn",
-    samples: Annotated[int, typer.Option(help="Training samples per run.")] = 16_000,
-    seeds: Annotated[int, typer.Option(help="Number of seeds per method. Significance tests need at least 2.")] = 3,
+    samples: Annotated[int, typer.Option(help="Training samples of a run that does not stop at 80%.")] = 16_000,
+    seeds: Annotated[
+        int,
+        typer.Option(help=f"Number of seeds per method. Runs after the first {runner.WHOLE_SEEDS} seeds stop at 80%."),
+    ] = runner.SEEDS,
     engine: Annotated[
         str | None, typer.Option(help=f"{ENGINE_HELP} Default: threads, or processes for MLPs on the CPU.")
     ] = None,
@@ -37,7 +50,7 @@ def race(
         float | None, typer.Option(help="Use this learning rate for all methods instead of their tuned rates.")
     ] = None,
     opening: Annotated[
-        bool, typer.Option(help="Start with a 30-second preview race with fixed settings on a simulated clock.")
+        bool, typer.Option(help="Start with a 20-second preview race with fixed settings on a simulated clock.")
     ] = True,
     out: Annotated[Path, typer.Option(help="Folder to write report.html and results.json to.")] = Path("runs/race"),
 ) -> None:
@@ -46,7 +59,7 @@ def race(
     The methods are single-worker SGD, synchronous SGD, Hogwild!, PD-ASGD and LayUp.
     """
     with plain_errors():
-        out = output_folder(out, "results.json", "opening.json", "report.html")
+        out = output_folder(out, *FILES)
         if workers is None:
             workers = runner.default_workers()
         if engine is None:
@@ -82,9 +95,12 @@ def race(
         except KeyboardInterrupt:
             interrupted = True
             full_race.notes.append("The race was interrupted. Only finished runs are included.")
-            finished = full_race.finished or preview_race.finished or ["none"]
+            finished = full_race.finished or preview_race.finished
+            if not finished:
+                raise
             typer.echo("\nInterrupted. Finished runs:\n  " + "\n  ".join(finished))
 
+        keep_earlier_results(out, *FILES)
         full_race.to_json(out / "results.json")
         if preview_race.finished:
             preview_race.to_json(out / "opening.json")

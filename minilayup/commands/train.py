@@ -21,6 +21,7 @@ from .common import (
     Probability,
     apply_probability,
     has_one_thread,
+    keep_earlier_results,
     make_method,
     output_folder,
     parse_devices,
@@ -28,6 +29,7 @@ from .common import (
 )
 lazy from ..runtime.network.rendezvous import Ranks
 
+FILES = ("result.json", "trace.json")
 DEFAULT_SAMPLES = 200_000
 MODEL_HELP = (
     f"Model to train. For fashion-mnist: {FASHION_MNIST_MODELS} (default: mlp). For cifar10 and cifar100: resnet18 "
@@ -97,7 +99,7 @@ def train(
         if samples is None and seconds is None:
             samples = DEFAULT_SAMPLES
         (training_method,) = apply_probability([make_method(method, workers, exchange)], probability)
-        folder = output_folder(out, "result.json", "trace.json") if out else None
+        folder = output_folder(out, *FILES) if out else None
 
         result = run_training(
             tasks.make(task, model=model, skew=skew, download=download),
@@ -141,7 +143,7 @@ def resume(
     finished, this prints the checkpoint's result without training.
     """
     with plain_errors():
-        folder = output_folder(out, "result.json", "trace.json") if out else None
+        folder = output_folder(out, *FILES) if out else None
         devices = None if device is None else parse_devices(device)
         result = resume_training(
             path, samples=samples, seconds=seconds, devices=devices, save=save or path, save_every=save_every
@@ -164,6 +166,7 @@ def report_result(result: Result, folder: Path | None) -> None:
     typer.echo("\n" + result.summary())
 
     if folder:
+        keep_earlier_results(folder, *FILES)
         result_path = result.to_json(folder / "result.json")
         trace_path = result.trace.to_json(folder / "trace.json")
         typer.echo(f"Wrote {result_path}, {trace_path}")

@@ -10,6 +10,7 @@ from html.parser import HTMLParser
 from inspect import signature
 from pathlib import Path
 from unittest import mock
+from unittest.mock import Mock
 
 import pytest
 from forked import Forked
@@ -354,10 +355,11 @@ def test_race_prints_its_plan_and_each_run(small_race: tuple[Path, str]) -> None
     assert "Time to 30% test accuracy on Fashion-MNIST, 4 workers" in lines
     assert "Full race: small-mlp model, 2 workers, virtual clock" in lines
     start = lines.index(
-        "10 runs of 640 samples: 5 methods with 1 seed each, first without and then with a straggler (4 times slower)."
+        "9 runs of up to 640 samples: 5 methods with 1 seed each, first without and then with a straggler (4 times "
+        "slower)."
     )
-    runs = [line for line in lines[start:] if re.match(r" *\d+ of 10  ", line)]
-    assert [re.split(r" of 10  |: ", line)[1] for line in runs] == [*map(label_method, METHODS)] * 2
+    runs = [line for line in lines[start:] if re.match(r" *\d+ of 9  ", line)]
+    assert [re.split(r" of 9  |: ", line)[1] for line in runs] == [*map(label_method, METHODS + METHODS[1:])]
     status = r": missed 80%( with a straggler)?, final accuracy \d+\.\d%; about \d+ (s|min) left$"
     assert all(re.search(status, line) for line in runs[:-1])
     assert max(map(len, lines)) <= 200
@@ -366,7 +368,7 @@ def test_race_prints_its_plan_and_each_run(small_race: tuple[Path, str]) -> None
 
 def test_race_ends_with_a_table_and_a_sentence_per_condition(small_race: tuple[Path, str]) -> None:
     out, text = small_race
-    end = text[text.index("10 of 10") :]
+    end = text[text.index("9 of 9") :]
     assert end.count("straggler: no winner, because no method reached 80% accuracy") == 2
     assert [end.count(f"\n{label_method(method)}  ") for method in METHODS] == [1, 2, 2, 2, 2]
     assert str(out / "report.html") in end
@@ -393,7 +395,7 @@ def test_race_reports_each_finding_once(
             raise KeyboardInterrupt
 
     monkeypatch.setattr(preview, "run_preview", run_preview)
-    monkeypatch.setattr(runner, "sweep", lambda *args, into, **kwargs: into.comparisons.update(full_race.comparisons))
+    monkeypatch.setattr(runner, "_run_trials", lambda into, *args: into.comparisons.update(full_race.comparisons))
     for plot in ("curves", "plot_timelines", "plot_staleness"):
         monkeypatch.setattr(report, plot, lambda *arguments: "")
 
@@ -411,6 +413,50 @@ def test_race_reports_each_finding_once(
     assert "The preview is a separate race" in page
     assert page.count("Time to 80% test accuracy on Fashion-MNIST, 4 workers") == 1
     assert "main job" not in result.stdout + page
+
+
+def test_race_keeps_earlier_results_under_one_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    earlier = {name: f"earlier {name}" for name in ("results.json", "opening.json", "report.html", "report.1.html")}
+    for name, text in earlier.items():
+        (tmp_path / name).write_text(text)
+
+    def read_files() -> dict[str, str]:
+        return {path.name: path.read_text("utf-8") for path in tmp_path.iterdir()}
+
+    monkeypatch.setattr(runner, "run_race", Mock(side_effect=KeyboardInterrupt))
+    assert invoke("race", "--out", tmp_path).exit_code == 130
+    assert read_files() == earlier  # There is no newer report.
+
+    finished = race_with_times(SGD=([1.0], [1.0]), LayUp=([2.0], [3.0]))
+    monkeypatch.setattr(runner, "run_race", lambda into, **_: into.comparisons.update(finished.comparisons))
+    monkeypatch.setattr(report, "render_page", lambda *_: "new report")
+    assert str(tmp_path / "report.2.html") in invoke("race", "--out", tmp_path).stdout
+    files = read_files()
+    assert json.loads(files.pop("results.json"))["comparisons"]
+    assert files == {
+        "report.html": "new report",
+        "report.1.html": "earlier report.1.html",
+        "report.2.html": "earlier report.html",
+        "results.2.json": "earlier results.json",
+        "opening.2.json": "earlier opening.json",
+    }
+
+
+@pytest.mark.parametrize(
+    ("command", "names"),
+    [
+        ("compare sgd --samples 32 --seeds 1 --configurations 1 --target 0.9", ["results.json", "runs.csv"]),
+        ("train sgd --task quadratic --samples 64", ["result.json", "trace.json"]),
+    ],
+    ids=["compare", "train"],
+)
+def test_command_keeps_earlier_results(command, names, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in names:
+        Path(name).write_text("earlier")
+    assert invoke(*command.split(), "--out", tmp_path).exit_code == 0
+    assert [Path(name.replace(".", ".1.")).read_text() for name in names] == ["earlier"] * 2
+    assert all(Path(name).read_text() != "earlier" for name in names)
 
 
 def test_report_is_self_contained_and_accessible(small_race: tuple[Path, str]) -> None:
