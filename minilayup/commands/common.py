@@ -97,7 +97,7 @@ def keep_earlier_results(folder: Path, *files: str) -> None:
         if not any(map(os.path.lexists, kept.values())):
             break
     if renamed := [str(path.rename(kept[path])) for path in paths if path.is_file()]:
-        typer.echo(f"Kept the earlier results as {', '.join(renamed)}")
+        typer.echo(f"Kept the earlier results as {', '.join(renamed)}", err=True)
 
 
 def print_table(table: Table) -> None:

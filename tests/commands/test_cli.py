@@ -430,7 +430,7 @@ def test_race_keeps_earlier_results_under_one_number(tmp_path: Path, monkeypatch
     finished = race_with_times(SGD=([1.0], [1.0]), LayUp=([2.0], [3.0]))
     monkeypatch.setattr(runner, "run_race", lambda into, **_: into.comparisons.update(finished.comparisons))
     monkeypatch.setattr(report, "render_page", lambda *_: "new report")
-    assert str(tmp_path / "report.2.html") in invoke("race", "--out", tmp_path).stdout
+    assert str(tmp_path / "report.2.html") in invoke("race", "--out", tmp_path).stderr
     files = read_files()
     assert json.loads(files.pop("results.json"))["comparisons"]
     assert files == {
