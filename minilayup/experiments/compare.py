@@ -36,13 +36,13 @@ from .options import (
     check_option_names,
     check_trial,
     has_worker_keys,
-    is_rate_overridden,
     keep_finished_runs,
     select_options,
     show_warnings_once,
 )
+from .scheduler_check import check_scheduler
 from .trials import Outcome, Trial, TrialHasher, cache_path, expect_divergence, run_all, run_groups
-from .tuning import DEFAULT_RULE, Search, run_searches, score_curve
+from .tuning import Search, run_searches, score_curve
 
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
 TUNING_SEEDS = (100, 101)  # Disjoint from the seeds that a comparison uses by default.
@@ -205,26 +205,7 @@ class Experiment:
         self.comparison.hold = hold
         self.searches = {name: self._make_search(name) for name in self.methods} if self.configurations else {}
         for name in self.methods:
-            self._check_scheduler(name)
-
-    def _check_scheduler(self, name: str) -> None:
-        """Reject a scheduler that would override the learning rates that a method is tuned or compared with."""
-        first = self._make_trial(name)
-        lr = first.options.get("lr")
-        is_tuned = lr is None
-        problem = "so every tuning run would be the same" if is_tuned else f"so lr={lr!r} would have no effect"
-        omit = "omit lr="
-        if self.rates:
-            lr = min(self.rates)
-            omit = "pass rates=[]"
-        elif self.configurations:
-            lr = (first.options.get("rule") or DEFAULT_RULE).lr
-            omit = "replace configurations= with rates=[]"
-        if lr is not None and is_rate_overridden(first, lr, is_tuned):
-            raise ArgumentError(
-                f"{name}: scheduler= sets its own learning rates, {problem}. To keep its rates, {omit}. Otherwise give "
-                'it the optimizer\'s rate, as in OneCycleLR(optimizer, optimizer.param_groups[0]["lr"], ...).'
-            )
+            check_scheduler(self._make_trial(name), name, self.rates, is_searched=name in self.searches)
 
     def _make_search(self, name: str) -> Search:
         options = {

@@ -5,22 +5,13 @@ import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
-import torch
-
-from ..errors import ArgumentError, UnknownArgument, choose, ignore_warnings, positive_int, warn
+from ..errors import ArgumentError, UnknownArgument, choose, ignore_warnings, warn
 from ..host.process_state import SharedContext
-from ..optimizers.schedulers import HISTORY, Scheduled
 from ..trainer.torchrun.engine import Torchrun
-from ..trainer.train import initialize_model, train
-from ..trainer.validation import (
-    KEYWORD_HINTS,
-    check_callback,
-    resolve_rule,
-    resolve_samples,
-    resolve_scheduler_interval,
-)
+from ..trainer.train import train
+from ..trainer.validation import KEYWORD_HINTS, check_callback
 from .comparison import Comparison
 from .trials import Trial
 
@@ -103,37 +94,6 @@ def check_trial(trial: Trial, name: str) -> None:
     except ArgumentError as error:
         error.args = (f"{name}: {error}",)
         raise
-
-
-@ignore_warnings("The scheduler replaces")
-def is_rate_overridden(trial: Trial, lr: float, is_tuned: bool) -> bool:
-    """Return whether a trial's scheduler sets the same learning rates if the optimizer has ``lr`` or twice that.
-
-    Unless it ``is_tuned``, a rate does not count as overridden by a scheduler that was given the same number.
-    """
-    get = trial.options.get
-    if get("scheduler") is None:
-        return False
-    task = trial.task
-    samples = resolve_samples(task, epochs=get("epochs"), samples=get("samples"))
-    create_rule = partial(
-        resolve_rule,
-        task,
-        initialize_model(task, 0, list(map(torch.device, get("devices", ["cpu"])))),
-        trial.method,
-        samples=samples,
-        batch_size=positive_int("batch_size", get("batch_size", 64)),
-        rule=get("rule"),
-        optimizer=get("optimizer"),
-        scheduler=get("scheduler"),
-        scheduler_every=resolve_scheduler_interval(task, get("scheduler"), get("scheduler_every")),
-    )
-    first = cast(Scheduled, create_rule(lr=lr))
-    if first.has_rate(lr) and not is_tuned:
-        return False
-    second = create_rule(lr=2 * lr or 1.0)
-    steps = range(0, samples or HISTORY * first.samples_per_step, first.samples_per_step)
-    return all(first.at(position).lr == second.at(position).lr for position in steps)
 
 
 @contextmanager

@@ -10,6 +10,7 @@ import io
 import pickle
 import threading
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from typing import Any
@@ -65,6 +66,18 @@ class Timeline:
             while self._step < step and not self._has_ended:
                 self._advance()
             return self._latest
+
+    def has_same_steps(self, other: Timeline) -> bool:
+        """Return whether another timeline sets the same rates and momenta, within the run or its first steps."""
+
+        def list_values(settings: Settings) -> list[Any]:
+            return [group.get(name) for groups in settings for group in groups for name in ("lr", "momentum", "betas")]
+
+        with suppress(ValueError):  # If the run's length is unknown, the schedule may end first.
+            for step in range(self._total_steps or HISTORY):
+                if list_values(self.get(step)) != list_values(other.get(step)):
+                    return False
+        return True
 
     def _rewind(self) -> None:
         self._schedulers = copy.deepcopy(self._initial)

@@ -267,8 +267,9 @@ def test_ddp_with_a_link_needs_an_explicit_engine():
         ({"rates": None}, r"pass rates=\[\]"),
         ({"rates": [0.05, 0.1]}, r"pass rates=\[\]"),
         ({"rates": [0.05], "optimizer": torch.optim.AdamW}, r"pass rates=\[\]"),
-        ({"configurations": 2}, "replace configurations="),
-        ({"lr": 0.3}, "omit lr="),
+        ({"configurations": 2}, "instead of configurations="),
+        ({"lr": 0.3}, "instead of lr="),
+        ({"samples": None, "seconds": 9, "scheduler": partial(fixed_cycle, steps=100)}, "pass rates="),
         ({"rates": None, "scheduler": {"SGD": lambda optimizer: CyclicLR(optimizer, 0.01, 0.1)}}, "pass rates="),
     ],
 )
@@ -297,3 +298,27 @@ def test_scheduler_that_follows_the_optimizers_rate_is_tuned(scheduler):
     task = replace(toy_task(), accuracy=None)
     (scores,) = compare([lu.SGD()], task, scheduler=scheduler, rates=[0.01, 0.1], lr=None, samples=160).tried.values()
     assert scores[0.01] != scores[0.1]
+
+
+def test_scheduler_may_fix_the_rate_of_one_group_and_follow_that_of_another():
+    def optimizer(model):
+        first, *others = model.parameters()
+        return torch.optim.SGD([{"params": [first]}, {"params": others}], lr=0.1)
+
+    def scheduler(optimizer, steps):
+        return OneCycleLR(optimizer, [0.01, optimizer.param_groups[1]["lr"]], total_steps=steps)
+
+    options = {"optimizer": optimizer, "scheduler": scheduler, "rates": [0.01, 0.1], "lr": None, "samples": 160}
+    (scores,) = compare([lu.SGD()], replace(toy_task(), accuracy=None), **options).tried.values()
+    assert scores[0.01] != scores[0.1]
+
+
+@pytest.mark.parametrize("rule", [None, lu.rules.AdamW()], ids=["SGD", "AdamW"])
+def test_momentum_that_the_scheduler_overrides_is_not_searched(rule):
+    def scheduler(optimizer, steps, **options):
+        return OneCycleLR(optimizer, optimizer.param_groups[0]["lr"], total_steps=steps, **options)
+
+    search = partial(compare, [lu.SGD()], rule=rule, configurations=1, tuning_seeds=[1], lr=None, samples=160)
+    with pytest.raises(lu.ArgumentError, match=r"sets its own momentum.* cycle_momentum=False"):
+        search(scheduler=scheduler)
+    assert search(scheduler=partial(scheduler, cycle_momentum=False)).tuned
