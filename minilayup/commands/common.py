@@ -86,18 +86,23 @@ def output_folder(path: Path, *files: str) -> Path:
     return path
 
 
-def keep_earlier_results(folder: Path, *files: str) -> None:
+def keep_earlier_results(folder: Path, *files: str) -> dict[str, str]:
     """Rename the ``files`` of an earlier command, such as ``report.html`` to ``report.1.html``.
 
     They all get the first number that none of them has, so that the files of one command stay together.
+
+    Returns:
+        The new name of each file that existed.
     """
     paths = [folder / name for name in files]
     for count in itertools.count(1):
         kept = {path: path.with_stem(f"{path.stem}.{count}") for path in paths}
         if not any(map(os.path.lexists, kept.values())):
             break
-    if renamed := [str(path.rename(kept[path])) for path in paths if path.is_file()]:
-        typer.echo(f"Kept the earlier results as {', '.join(renamed)}", err=True)
+    renamed = {path.name: path.rename(kept[path]).name for path in paths if path.is_file()}
+    if renamed:
+        typer.echo(f"Kept the earlier results in {folder} as {', '.join(renamed.values())}", err=True)
+    return renamed
 
 
 def print_table(table: Table) -> None:

@@ -125,5 +125,17 @@ def _run_baselines(out: Path, cache: Path) -> list[Path]:
     sweeps = baselines.compare_baselines(cache, finished=print_comparison)
     for sweep in sweeps.values():
         typer.echo(f"\n{sweep.table()}")
-    keep_earlier_results(out, *BASELINES_FILES, *(path.name for path in out.glob("baselines_*[a-z].svg")))
+    _keep_earlier_baselines(out)
     return baselines.write(sweeps, out)
+
+
+def _keep_earlier_baselines(out: Path) -> None:
+    """Keep an earlier report of the baselines, with links to its own plots."""
+    plots = [path.name for path in out.glob("baselines_*[a-z].svg")]
+    kept = keep_earlier_results(out, *BASELINES_FILES, *plots)
+    if "baselines.md" in kept:
+        path = out / kept["baselines.md"]
+        text = path.read_bytes()
+        for name in plots:
+            text = text.replace(f"({name})".encode(), f"({kept[name]})".encode())
+        path.write_bytes(text)

@@ -430,7 +430,7 @@ def test_race_keeps_earlier_results_under_one_number(tmp_path: Path, monkeypatch
     finished = race_with_times(SGD=([1.0], [1.0]), LayUp=([2.0], [3.0]))
     monkeypatch.setattr(runner, "run_race", lambda into, **_: into.comparisons.update(finished.comparisons))
     monkeypatch.setattr(report, "render_page", lambda *_: "new report")
-    assert str(tmp_path / "report.2.html") in invoke("race", "--out", tmp_path).stderr
+    assert "report.2.html" in invoke("race", "--out", tmp_path).stderr
     files = read_files()
     assert json.loads(files.pop("results.json"))["comparisons"]
     assert files == {
@@ -650,9 +650,14 @@ def test_preset_covers_the_data_parallel_methods_and_writes_a_report(
     monkeypatch.setattr(baselines, "SAMPLES", 320)
     monkeypatch.setattr(baselines, "SPEEDS", {"equal": 1.0})
     monkeypatch.setattr(baselines, "TARGET", 0.4)
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out" / "baselines.md").write_text("![Times](baselines_virtual_times.svg)")
+    (tmp_path / "out" / "baselines_virtual_times.svg").write_text("earlier")
     with pytest.warns(UserWarning, match=r"skew=0.75 has no effect, because SGD\(\) has one worker"):
         result = invoke("compare", "--preset", "baselines", "--out", tmp_path / "out", "--cache", tmp_path / "cache")
     assert result.exit_code == 0
+    assert (tmp_path / "out" / "baselines.1.md").read_text() == "![Times](baselines_virtual_times.1.svg)"
+    assert (tmp_path / "out" / "baselines_virtual_times.1.svg").read_text() == "earlier"
     text = (tmp_path / "out" / "baselines.md").read_text(encoding="utf-8")
     for title in ("Baselines on the virtual clock", "Baselines on real threads, "):
         assert title in result.stdout
