@@ -44,11 +44,10 @@ def draw_curves(
     for name, (positions, mean, low, high) in curves.items():
         axes.plot(positions, mean, **styles[name], markersize=4, markevery=[-1], label=name)
         axes.fill_between(positions, low, high, color=styles[name]["color"], alpha=0.12, linewidth=0)
+    legend = axes.legend()
     if target is None:
-        axes.legend()
         return
 
-    axes.legend(loc="lower right" if is_accuracy else "upper right")
     ink = matplotlib.rcParams["text.color"]
     axes.axhline(target, color=ink, linewidth=0.6)
     reached = {name: [position for position in runs if position < math.inf] for name, runs in crossings.items()}
@@ -62,6 +61,7 @@ def draw_curves(
 
     # The rows lie beyond the best scores, where no curve passes. A method with a missed run has no mean.
     top = 1 if is_accuracy else rows_height
+    legend.set_bbox_to_anchor((0, 0 if is_accuracy else rows_height, 1, 1 - rows_height))
     row_height = rows_height / (len(reached) + 2)
     axes.add_artist(Rectangle((0, top), 1, -rows_height, transform=axes.transAxes, color="gray", alpha=0.12, lw=0))
     axes.text(0.01, top - 0.01, ROWS_LABEL, va="top", size="small", transform=axes.transAxes)

@@ -33,8 +33,8 @@ COLUMN_LEGEND = (
     "between replicas. '(2 of 3)' means that two of three runs reached the target."
 )
 VERDICT_NOTE = (
-    " Each method is tested against the best, paired by seed and corrected for the number of methods; 'unclear' means "
-    f"not significant (p >= {SIGNIFICANCE_LEVEL})."
+    " Each method is tested against the best, paired by seed. Unless the best wins every test, they are corrected "
+    f"for the number of methods. 'unclear' means not significant (p >= {SIGNIFICANCE_LEVEL})."
 )
 BOUND_NOTE = (
     "A run had only its untrained score before it met the target, so its time is an upper bound ('≤') and the methods "
@@ -282,17 +282,20 @@ class Comparison:
         if not logs[name]:
             return f"{inconclusive}, because they share no seed"
         measure = "the throughput" if self.target is None else f"as fast to {self._describe_target()}"
-        detecting = f"detecting a {LEAD - 1:.0%} lead"
+        detect = f"to detect a {LEAD - 1:.0%} lead"
         if len(logs[name]) == 1:
             ratio = math.exp(logs[baseline][0] - logs[name][0])
-            return f"{inconclusive} with one seed: {ratio:.2f} times {measure}, and {detecting} often takes 8 seeds"
+            return f"{inconclusive} with one seed: {ratio:.2f} times {measure}, and it often takes 10 seeds {detect}"
 
         test = PairedTest(logs, least=True)
         ratio, low, high = map(math.exp, test.estimate_difference(baseline, name))
         interval = f"(95% interval {low:.2f}–{high:.2f})"
         if low <= 1 <= high:
             seeds = test.count_seeds(baseline, name, math.log(LEAD))
-            return f"{inconclusive}: {ratio:.2f} times {measure} {interval}, and {detecting} takes about {seeds} seeds"
+            advice = (
+                f"it takes about {seeds} seeds" if seeds > len(logs[name]) else f"{seeds} seeds would have sufficed"
+            )
+            return f"{inconclusive}: {ratio:.2f} times {measure} {interval}, and {advice} {detect}"
         if self.target is None:
             return f"has {ratio:.2f} times the throughput of {baseline} {interval}"
         return f"is {ratio:.2f} times as fast as {baseline} to {self._describe_target()} {interval}"
@@ -461,10 +464,13 @@ class Comparison:
             curves.append((positions, scores))
 
         grid = np.unique(np.concatenate([positions for positions, _ in curves]))
-        table = np.ma.array([np.interp(grid, *curve) for curve in curves])
+        table = np.array([np.interp(grid, *curve) for curve in curves])
+        is_counted = np.ones_like(table, dtype=bool)
         for index in stops:
-            table[index, grid > max(stops.values())] = np.ma.masked
-        return grid, table.mean(0).data, table.min(0).data, table.max(0).data
+            is_counted[index] = grid <= max(stops.values())
+        low = table.min(0, where=is_counted, initial=math.inf)
+        high = table.max(0, where=is_counted, initial=-math.inf)
+        return grid, table.mean(0, where=is_counted), low, high
 
     def rows(self) -> list[dict[str, Any]]:
         """Return one flat dictionary per run for further analysis. The time to a missed target score is None."""

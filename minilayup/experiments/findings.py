@@ -1,4 +1,4 @@
-"""The outcome of `minilayup race`: who won under each condition, and why. `Comparison.rank` is its only test.
+"""The outcome of `minilayup race`: who won under each condition, and why. `PairedTest` is its only test.
 
 A race is a `Sweep` with two conditions: "equal" (no straggler) and "slowed" (one straggler). Single-worker SGD
 never has a straggler, but results.json lists it under both.
@@ -10,7 +10,7 @@ from statistics import geometric_mean
 
 from ..display.table import Table
 from .comparison import average_waiting, format_throughput, format_times
-from .significance import SIGNIFICANCE_LEVEL
+from .significance import SIGNIFICANCE_LEVEL, PairedTest
 from .sweep import Sweep
 
 SLOWDOWN = 4.0  # The straggler of a race, its last worker, computes this many times slower.
@@ -22,8 +22,8 @@ STRAGGLER_NOTE = (
 )
 RULE = (
     "A method wins if it reaches the target accuracy in every run, and significantly sooner than each other method "
-    f"that does (p < {SIGNIFICANCE_LEVEL}, paired by seed). A run's first crossing of the target counts. Final "
-    "accuracy counts only if no other method does, and must then be significantly the highest."
+    f"that does (p < {SIGNIFICANCE_LEVEL}, paired by seed). A run's first crossing of the target counts. If no "
+    "other method does, it must need significantly fewer samples, where a missed run counts with all its samples."
 )
 TABLE_NOTE = (
     "The time is the samples needed divided by the samples per second. All three are geometric means over the seeds, "
@@ -80,10 +80,23 @@ class Standings:
         self.leaders = [] if self.obstacle else self._find_leaders()
 
     def _find_leaders(self) -> list[str]:
-        contenders = [name for name, verdict in self.contest.rank().items() if not verdict.is_behind]
-        if len(self.seconds) == 1:  # `rank` has compared final scores, or nothing if all other methods diverged.
-            return list(dict.fromkeys([*self.seconds, *contenders]))
-        return [name for name in self.seconds if name in contenders]
+        contest = self.contest
+        if len(self.seconds) > 1:
+            verdicts = contest.rank()
+            return [name for name in self.seconds if not verdicts[name].is_behind]
+
+        (only,) = self.seconds
+        rivals = [name for name in contest.completed if name != only and name not in contest.diverged]
+        if not rivals:
+            return [only]
+        test = PairedTest({name: self._list_log_samples(name) for name in (only, *rivals)}, least=True)
+        lowest_gaps = {name: test.estimate_difference(name, only)[1] for name in rivals}
+        return [only, *(name for name in rivals if lowest_gaps[name] <= 0)]
+
+    def _list_log_samples(self, name: str) -> list[float]:
+        """Return the log of the samples that each run needed. A run that missed the target needs more than it had."""
+        needed = self.contest.to_target(name, "samples")
+        return [math.log(min(samples, run.samples)) for samples, run in zip(needed, self.contest.results[name])]
 
     def _find_obstacle(self) -> str:
         contest = self.contest
@@ -119,7 +132,7 @@ class Standings:
             alone = f"reached {self.contest.format_target()} accuracy in every run"
             if is_won:
                 return f"{first} won, because only it {alone} (in {times[first]})"
-            return f"too close to call: only {first} {alone}, but its final accuracy is not significantly the highest"
+            return f"too close to call: only {first} {alone}, but its lead in samples may be noise"
         if is_won:
             return f"{first} won in {times[first]}, ahead of {others[0]} ({times[others[0]]})"
         if len(self.leaders) > 3:

@@ -231,18 +231,23 @@ def test_table_fits_the_terminal(width: int) -> None:
         (
             [2.0, 4.0, 8.0],
             "against a is inconclusive: 1.00 times as fast to 50% accuracy (95% interval 0.18–5.59), "
-            "and detecting a 25% lead takes about 58 seeds",
+            "and it takes about 58 seeds to detect a 25% lead",
         ),
         (
             [2.0],
             "against a is inconclusive with one seed: 2.00 times as fast to 50% accuracy, "
-            "and detecting a 25% lead often takes 8 seeds",
+            "and it often takes 10 seeds to detect a 25% lead",
+        ),
+        (
+            [3.96, 4.0, 4.04],
+            "against a is inconclusive: 1.00 times as fast to 50% accuracy (95% interval 0.98–1.03), "
+            "and 2 seeds would have sufficed to detect a 25% lead",
         ),
         (
             [2.0, 2.0, float("inf")],
             "missed 50% accuracy in 1 of 3 runs, and a reached 50% accuracy in every run. "
             "<b> against a is inconclusive: 1.17 times the throughput (95% interval 0.12–11.76), "
-            "and detecting a 25% lead takes about 102 seeds",
+            "and it takes about 102 seeds to detect a 25% lead",
         ),
         (
             [float("inf")] * 3,

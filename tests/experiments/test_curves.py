@@ -62,3 +62,9 @@ def test_plot_of_unusual_runs_can_be_drawn(scores, x):
     axes, rows = plot({"none": [], "m": runs_with_scores(scores)}, target=0.5, x=x)
     axes.figure.draw_without_rendering()
     assert bool(rows) == any(score >= 0.5 for score in scores)
+
+
+def test_infinite_loss_is_not_drawn_as_a_number():
+    runs = runs_with_scores([5.0, 4.0, np.inf], [5.0, 4.0, 3.0])
+    _, mean, low, high = lu.Comparison("title", {"m": runs}).mean_curve("m")
+    assert [mean[-1], low[-1], high[-1]] == [np.inf, 3.0, np.inf]

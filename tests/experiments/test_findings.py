@@ -131,12 +131,18 @@ def test_incomplete_races(results, diverged, sentence) -> None:
     assert ("winner" in map(standings.format_result, results)) == (" won" in sentence)
 
 
-def test_only_method_on_target_needs_a_significantly_higher_accuracy() -> None:
-    on_target = runs_with_scores(*([0.0, 0.2, score] for score in (0.51, 0.52, 0.5)))
-    almost = runs_with_scores(*([0.0, 0.2, score] for score in (0.52, 0.49, 0.51)))
+def test_only_method_on_target_needs_significantly_fewer_samples() -> None:
+    on_target = runs_with_scores(*([0.0, 0.2, score] for score in (0.53, 0.52, 0.525)))
+    almost = runs_with_scores(*([0.0, 0.2, score] for score in (0.55, 0.49, 0.53)))
     assert "A won, because only it" in judge(B=runs_with_scores(*MISSES), A=on_target).describe()
     assert "too close to call: only A" in judge(B=almost, A=on_target).describe()
     assert "no method reached 50%" in judge(B=almost, A=runs_with_scores(*MISSES)).describe()
+
+
+def test_only_method_on_target_can_win_with_runs_that_stop_there() -> None:
+    stopped = runs_with_scores(*([0.0, 0.2, score] for score in (0.6, 0.62, 0.65)))
+    stopped = [replace(run, settings={**run.settings, "target": 0.5}) for run in stopped]
+    assert "A won, because only it" in judge(B=runs_with_scores(*MISSES), A=stopped).describe()
 
 
 def test_upper_bound_names_no_winner() -> None:

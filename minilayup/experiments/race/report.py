@@ -44,7 +44,7 @@ TIMELINE_CAPTION = (
 DELAY_CAPTION = " A thin gray bar is the delay that makes the straggler slow. It does not count as waiting."
 DETAILS_NOTE = (
     "These tables do not rank the methods. They show arithmetic means, also for methods that missed the target in some "
-    "runs, and the samples per second up to the end of each run."
+    "runs, and the samples per second up to the end of each run. Only runs that train to the end give a final accuracy."
 )
 
 STYLE = """
