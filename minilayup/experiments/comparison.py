@@ -5,6 +5,7 @@ import html
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from pathlib import Path
 from statistics import fmean, mode, stdev
 from typing import Any
@@ -143,10 +144,8 @@ class Comparison:
         return count
 
     def _list_final_scores(self, method: str) -> list[float]:
-        """Return a method's final scores. Runs with their own ``target=`` count only if there are no others."""
         runs = self.results[method]
-        whole_runs = [run for run in runs if run.settings.get("target") is None]
-        return [run.score for run in whole_runs or runs]
+        return [run.score for run in compress(runs, _mark_final_runs(runs))]
 
     def list_bound_notes(self) -> list[str]:
         """Return a table note that explains upper bounds, if there are any."""
@@ -448,26 +447,25 @@ class Comparison:
     def mean_curve(self, method: str, x: str = "samples") -> tuple[Any, Any, Any, Any]:
         """Interpolate a method's learning curves onto a common grid of "samples", "updates" or "seconds".
 
-        The grid consists of the evaluations of all runs, and a shorter run keeps its final score. Runs that stopped at
-        the target count only until the last of them has stopped.
+        The grid consists of the evaluations of all runs, and a shorter run keeps its final score. If some runs stopped
+        at the target, then after the last of them only the runs that give the `final` score count.
 
         Returns:
             Four arrays of equal length: the grid, and the mean, minimum and maximum test score over seeds.
         """
+        runs = self.results[method]
         curves = []
-        stops = {}
-        for index, run in enumerate(self.results[method]):
+        stops = []
+        for run in runs:
             positions, scores = run.curve(x)
             if (stop := _find_stop(run)) is not None:
-                stops[index] = positions[stop]
+                stops.append(positions[stop])
                 del positions[stop + 1 :], scores[stop + 1 :]
             curves.append((positions, scores))
 
         grid = np.unique(np.concatenate([positions for positions, _ in curves]))
         table = np.array([np.interp(grid, *curve) for curve in curves])
-        is_counted = np.ones_like(table, dtype=bool)
-        for index in stops:
-            is_counted[index] = grid <= max(stops.values())
+        is_counted = np.logical_or.outer(_mark_final_runs(runs), grid <= max(stops, default=math.inf))
         low = table.min(0, where=is_counted, initial=math.inf)
         high = table.max(0, where=is_counted, initial=-math.inf)
         return grid, table.mean(0, where=is_counted), low, high
@@ -520,6 +518,12 @@ class Comparison:
     def to_json(self, path: str | Path) -> Path:
         """Write the comparison and all its runs to a JSON file and return its path."""
         return write_json(path, self.to_dict())
+
+
+def _mark_final_runs(runs: Sequence[Result]) -> list[bool]:
+    """Return whether each run gives a final score. Those with their own ``target=`` do only if there are no others."""
+    is_whole = [run.settings.get("target") is None for run in runs]
+    return is_whole if any(is_whole) else [True] * len(runs)
 
 
 def _find_stop(run: Result) -> int | None:

@@ -22,8 +22,8 @@ STRAGGLER_NOTE = (
 )
 RULE = (
     "A method wins if it reaches the target accuracy in every run, and significantly sooner than each other method "
-    f"that does (p < {SIGNIFICANCE_LEVEL}, paired by seed). A run's first crossing of the target counts. If no "
-    "other method does, it must need significantly fewer samples, where a missed run counts with all its samples."
+    f"that does (p < {SIGNIFICANCE_LEVEL}, paired by seed). If no other method does, it must need significantly fewer "
+    "samples than each, where a missed run counts with all its samples. A run's first crossing of the target counts."
 )
 TABLE_NOTE = (
     "The time is the samples needed divided by the samples per second. All three are geometric means over the seeds, "

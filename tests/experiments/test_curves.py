@@ -68,3 +68,11 @@ def test_infinite_loss_is_not_drawn_as_a_number():
     runs = runs_with_scores([5.0, 4.0, np.inf], [5.0, 4.0, 3.0])
     _, mean, low, high = lu.Comparison("title", {"m": runs}).mean_curve("m")
     assert [mean[-1], low[-1], high[-1]] == [np.inf, 3.0, np.inf]
+
+
+def test_mean_curve_has_all_runs_until_the_last_stop_and_ends_at_the_final_score():
+    whole, *others = runs_with_scores([0.1, 0.3, 0.6, 0.9], [0.1, 0.6, 0.4], [0.1, 0.0, 0.0, 0.0])
+    others = [replace(run, settings={**run.settings, "target": 0.5}) for run in others]
+    comparison = lu.Comparison("title", {"m": [whole, *others]}, target=0.5)
+    assert list(comparison.mean_curve("m")[1]) == pytest.approx([0.1, 0.3, 0.6, 0.9])
+    assert comparison.final("m") == "90.0%"
