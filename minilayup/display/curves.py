@@ -100,7 +100,7 @@ def _find_score_range(
 
 
 def _fit_vertical_axis(axes: Axes, scores: tuple[float, float], rows_height: float, is_accuracy: bool) -> None:
-    """Show a range of scores, and leave room without ticks for the rows, so that nobody reads them as scores."""
+    """Show a range of scores, and leave room for the rows. That room has no ticks, because the rows are not scores."""
     bottom, top = scores
     ticks = MaxNLocator(6, steps=[1, 2, 5, 10]).tick_values(bottom, top)
     axes.set_yticks([tick for tick in ticks if bottom <= tick <= top])

@@ -147,9 +147,8 @@ class Standings:
         if 1 / samples > throughput:
             return f"it needed {1 - samples:.0%} fewer samples"
         ours, theirs = (self.contest.results[name][0].threads for name in (winner, second))
-        return f"it had {throughput:.2f} times the throughput" + f" with {ours} threads against {theirs}" * (
-            ours > theirs
-        )
+        threads = f" with {ours} threads against {theirs}" if ours > theirs else ""
+        return f"it had {throughput:.2f} times the throughput{threads}"
 
     def _compare_with_single_worker(self) -> list[str]:
         """Return a table note if training without the straggler, on one worker, beats every method."""
