@@ -3,11 +3,13 @@
 The check runs the user's scheduler twice, on optimizers that differ in one value, and compares the two schedules.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 import torch
+from torch import nn
 
 from .. import rules
 from ..errors import ArgumentError, ignore_warnings, positive_int
@@ -27,21 +29,23 @@ def check_scheduler(trial: Trial, name: str, rates: Sequence[float], is_searched
         rates: The learning rates that the comparison will try, if any.
         is_searched: Whether the comparison will search the learning rate and the momentum instead.
     """
-    if trial.options.get("scheduler") is None:
-        return
     lr = trial.options.get("lr")
+    if trial.options.get("scheduler") is None or (lr is None and not rates and not is_searched):
+        return
+    devices = [torch.device(device) for device in trial.options.get("devices", ["cpu"])]
+    create_rule = partial(_create_rule, trial, initialize_model(trial.task, 0, devices))
     if is_searched:
         rule = trial.options.get("rule") or DEFAULT_RULE
-        _check_rate(trial, name, rule.lr, "configurations=")
-        _check_momentum(trial, name, rule)
+        _check_rate(create_rule, name, rule.lr, "configurations=")
+        _check_momentum(create_rule, name, rule)
     elif rates:
-        _check_rate(trial, name, min(rates), "rates=")
-    elif lr is not None and not _create_rule(trial).has_rate(lr):  # The scheduler may have been given the same number.
-        _check_rate(trial, name, lr, "lr=")
+        _check_rate(create_rule, name, min(rates), "rates=")
+    elif lr is not None and not create_rule().has_rate(lr):  # The scheduler may have been given the same number.
+        _check_rate(create_rule, name, lr, "lr=")
 
 
-def _check_rate(trial: Trial, name: str, lr: float, option: str) -> None:
-    first, second = (_create_rule(trial, lr=each).timeline for each in (lr, 2 * lr or 1.0))
+def _check_rate(create_rule: Callable[..., Scheduled], name: str, lr: float, option: str) -> None:
+    first, second = (create_rule(lr=each).timeline for each in (lr, 2 * lr or 1.0))
     if first.has_same_steps(second):
         instead = "" if option == "rates=" else f" instead of {option}"
         raise ArgumentError(
@@ -51,12 +55,12 @@ def _check_rate(trial: Trial, name: str, lr: float, option: str) -> None:
         )
 
 
-def _check_momentum(trial: Trial, name: str, rule: rules.SGD | rules.AdamW) -> None:
+def _check_momentum(create_rule: Callable[..., Scheduled], name: str, rule: rules.SGD | rules.AdamW) -> None:
     if isinstance(rule, rules.SGD):
         variants: list[rules.Rule] = [replace(rule, momentum=momentum) for momentum in (0.5, 0.8)]
     else:
         variants = [replace(rule, betas=(momentum, rule.betas[1])) for momentum in (0.5, 0.8)]
-    first, second = (_create_rule(trial, rule=variant).timeline for variant in variants)
+    first, second = (create_rule(rule=variant).timeline for variant in variants)
     if first.has_same_steps(second):
         raise ArgumentError(
             f"{name}: scheduler= sets its own momentum, so configurations= cannot tune it. Pass cycle_momentum=False "
@@ -65,13 +69,13 @@ def _check_momentum(trial: Trial, name: str, rule: rules.SGD | rules.AdamW) -> N
 
 
 @ignore_warnings("The scheduler replaces")
-def _create_rule(trial: Trial, **overrides: Any) -> Scheduled:
+def _create_rule(trial: Trial, model: nn.Module, **overrides: Any) -> Scheduled:
     """Return the optimizer and scheduler that a trial with ``scheduler=`` would use, with some options replaced."""
     get = {**trial.options, **overrides}.get
     task = trial.task
     rule = resolve_rule(
         task,
-        initialize_model(task, 0, list(map(torch.device, get("devices", ["cpu"])))),
+        model,
         trial.method,
         samples=resolve_samples(task, epochs=get("epochs"), samples=get("samples")),
         batch_size=positive_int("batch_size", get("batch_size", 64)),
