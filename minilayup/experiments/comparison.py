@@ -175,7 +175,7 @@ class Comparison:
         if by_time:  # Speedups are ratios, so times are compared on a log scale.
             values = {name: list(map(log_time, self.to_target(name))) for name in on_target}
         else:
-            values = {name: self._list_final_scores(name) for name in eligible}
+            values = {name: [run.score for run in self.results[name]] for name in eligible}
 
         test = PairedTest(values, least=by_time or self.first_run.metric != "accuracy")
         p_values = {name: test.compute_p_value(name, test.best) for name in values if name != test.best}
