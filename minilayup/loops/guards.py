@@ -23,7 +23,7 @@ from ..errors import ArgumentError
 from ..host.process_state import SharedContext
 from ..weights.hooks import leaves
 from .grad_scaler import ADAPTERS
-from .loop_checks import LoopChecks, get_parameters
+from .loop_checks import LoopChecks
 
 _OPEN: list[LoopChecks] = []  # The checks of each open `layerwise` context.
 
@@ -106,9 +106,8 @@ def _scale(original: Callable[..., Any], scaler: GradScaler, outputs: Any) -> An
 
 
 def _on_step(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-    owner = next(filter(None, map(find_checks, get_parameters(optimizer))), None)
     for checks in _OPEN.copy():
-        checks.on_any_step(optimizer, is_for_model=checks is owner)
+        checks.on_any_step(optimizer)
 
 
 @contextmanager

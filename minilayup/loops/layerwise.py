@@ -401,7 +401,7 @@ class layerwise(Context):
         """Stand in for the loop's ``optimizer.step()``: apply the gradients that are still in ``.grad``."""
         with torch.enable_grad():
             loss = closure and closure()
-        self._checks.on_step(self._bindings.has_assignments())
+        self._checks.on_step(optimizer, self._bindings.has_assignments())
         if self._micro_batch:
             self._finish_step()
         elif _has_grads(optimizer):
@@ -454,6 +454,21 @@ class layerwise(Context):
         self._lr = None
         if isinstance(self.rule, TorchOptimizers):
             self.rule.end_step()
+            if self.rule.unapplied:
+                self._return_grads(self.rule.unapplied)
+
+    def _return_grads(self, grads: dict[int, Tensor]) -> None:
+        """Move gradients back to ``.grad``, for an optimizer that the context was not given. They are keyed by ID."""
+        for parameter in self._parameters:
+            if (grad := grads.pop(id(parameter), None)) is None:
+                continue
+            if self._can_return_grads():
+                parameter.grad = grad
+            else:
+                self._checks.discarded.add(parameter)
+
+    def _can_return_grads(self) -> bool:
+        return not self._transform.is_active  # If the loop lets them accumulate, they would be transformed twice.
 
 
 def _has_grads(optimizer: Optimizer) -> bool:

@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
+from numbers import Real
 from typing import Any
 from unittest.mock import patch
 
@@ -15,6 +16,7 @@ from torch.optim import Optimizer
 from ..errors import ArgumentError, warn
 from ..host.process_state import SharedContext
 from ..weights.model_checks import warn_about_evaluation_mode
+from .torch_optimizers import get_inner_optimizers
 
 SKIPPED_STEP = (
     "A backward pass has trained parameters whose optimizer the loop did not step, as a generator's loss does to a "
@@ -40,7 +42,8 @@ SHARDED_OPTIMIZER = (
 class LoopChecks:
     """A comparison of what a loop does with the options of its context.
 
-    Clipping and accumulation that certainly have no effect raise `ArgumentError`. Any other difference warns once.
+    Clipping, accumulation, optimizers and learning rates that certainly have no effect raise `ArgumentError`. Any other
+    difference warns once.
 
     Attributes:
         model: The context's model.
@@ -50,6 +53,7 @@ class LoopChecks:
         has_scaler: Whether the context has an enabled ``scaler=``.
         other_mode: Text that precedes other advice, if the context has a better way.
         parameters: The parameters that the context trains.
+        discarded: Those among them whose gradients it has freed, although none of its optimizers has them.
     """
 
     model: nn.Module
@@ -59,9 +63,11 @@ class LoopChecks:
     has_scaler: bool
     other_mode: str = ""
     parameters: frozenset[Tensor] = frozenset()
+    discarded: set[Tensor] = field(default_factory=set)
     _passes: int = 0  # Backward passes since the loop last called step().
     _total_passes: int = 0
-    _rates: list[float] | None = None  # Learning rates after the latest backward pass.
+    # The hyperparameters of each group after its optimizer's latest update, until the loop steps that optimizer.
+    _settings: dict[Optimizer, list[dict[str, Any]]] = field(default_factory=dict)
     _has_discarded: bool = False  # Whether zero_grad() has removed a micro-batch since the last step().
     _has_stepped: bool = False  # Whether the loop calls step() at all, which is optional.
     # The parameters that were updated since the loop last stepped their optimizer, with `_total_passes` at that time.
@@ -75,17 +81,23 @@ class LoopChecks:
 
     def on_forward(self) -> None:
         """Report a DistributedDataParallel wrapper around the model, or at first also within it."""
-        is_within = self._rates is None and any(isinstance(m, DistributedDataParallel) for m in self.model.modules())
+        is_within = not self._total_passes and any(isinstance(m, DistributedDataParallel) for m in self.model.modules())
         if is_within or DistributedDataParallel._active_ddp_module:
             self._report("wrapper", DDP_WRAPPER)
 
     def on_backward(self) -> None:
         """Count a backward pass that has trained the model, after any update that it has made."""
-        if self._rates is None:  # The loop may call model.train() only inside the context.
+        if not self._total_passes:  # The loop may call model.train() only inside the context.
             warn_about_evaluation_mode(self.model)
         self._passes += 1
         self._total_passes += 1
-        self._rates = self._get_rates()
+        self._record_settings()
+
+    def _record_settings(self) -> None:
+        """Copy the hyperparameters of the optimizers that have just been updated, once ``scheduler=`` has advanced."""
+        for optimizer, settings in self._settings.items():
+            if not settings:
+                settings += (_read_settings(optimizer, group) for group in optimizer.param_groups)
 
     def check_skipped_steps(self) -> None:
         """Check that the loop has stepped every optimizer of the previous pass. Call this before a pass and on exit."""
@@ -109,15 +121,17 @@ class LoopChecks:
                 "accumulated. If they should train the model, keep optimizer.step() before it, which applies them.",
             )
 
-    def on_step(self, has_assignments: bool = False) -> None:
+    def on_step(self, optimizer: Optimizer, has_assignments: bool) -> None:
         """Check that the loop has changed nothing between the context's update and its own ``optimizer.step()``."""
-        if self._passes == self.micro_batches and self._rates != self._get_rates():
-            self._report(
-                "rate",
-                "The learning rate changed between backward() and optimizer.step(), but backward() has already "
-                "updated the model. Set the rate before backward().",
-            )
-        elif self._passes == self.micro_batches and has_assignments:
+        for group, used in zip(optimizer.param_groups, self._settings.pop(optimizer, [])):
+            changed = [name for name, value in _read_settings(optimizer, group).items() if value != used[name]]
+            if changed and not self._unstepped.keys().isdisjoint(group["params"]):
+                raise ArgumentError(
+                    f"The loop has changed {changed[0]} from {used[changed[0]]} to {group[changed[0]]} before "
+                    "optimizer.step(), but the context has already made that update. "
+                    f"Set {changed[0]} before backward(), or use lu.layup with update='step'."
+                )
+        if self._passes == self.micro_batches and has_assignments:
             self._report(
                 "weights",
                 "The loop assigns weights between backward() and optimizer.step(), but backward() has already updated "
@@ -154,6 +168,8 @@ class LoopChecks:
     def on_step_end(self, optimizer: Optimizer) -> None:
         """Record the loop's call of ``optimizer.step()``, and check that it ends the same step as the context made."""
         stepped = self._unstepped.keys() & get_parameters(optimizer)
+        self._settings.pop(optimizer, None)  # This call may have applied the gradients of all optimizers.
+        self._record_settings()
         try:
             self._check_passes(stepped)
             self._check_replaced_clipping(stepped)
@@ -203,21 +219,28 @@ class LoopChecks:
         if stepped and self._ever_clipped and self._ever_clipped.isdisjoint(stepped):
             self._report("clipping", f"max_grad_norm= also clips an update that clip_grad_norm_ leaves out. {advice}")
 
-    def on_any_step(self, optimizer: Optimizer, is_for_model: bool = True) -> None:
-        """Record an update by any optimizer in the process. One for this model must belong to the context."""
+    def on_any_step(self, optimizer: Optimizer) -> None:
+        """Record an update by any optimizer in the process. Another one must still find its gradients."""
         if optimizer in self.optimizers:
+            self._settings[optimizer] = []
             for parameter in get_parameters(optimizer):  # During an update, it lists only those that are due.
                 # PyTorch reports one update twice if step() calls super().step().
                 if self._unstepped.get(parameter, self._total_passes) != self._total_passes:
                     self._repeated.add(parameter)
                 self._unstepped[parameter] = self._total_passes
-        elif is_for_model:
-            self._report(
-                "optimizer",
-                f"The loop steps its own {type(optimizer).__name__}, but the context trains the model with another "
-                "optimizer. Pass all of the model's optimizers to the context as optimizer=.",
-            )
-        elif self._passes:
+            return
+        if any(inner in self.optimizers for inner in get_inner_optimizers(optimizer)):
+            return
+        stepped = self.parameters.intersection(get_parameters(optimizer))
+        if stepped and self._total_passes:
+            trained = {parameter for each in self.optimizers for parameter in get_parameters(each)}
+            if not self.optimizers or stepped & (trained | self.discarded):
+                raise ArgumentError(
+                    f"The loop steps its own {type(optimizer).__name__}, which has no effect, because the context has "
+                    "already applied or freed its gradients. Pass all of the model's optimizers to the context, as in "
+                    "optimizer=[first, second]."
+                )
+        if self._passes:
             self._is_skipped = True
 
     def on_clipping(self, parameters: list[Tensor]) -> None:
@@ -267,14 +290,22 @@ class LoopChecks:
             "applied. End every step with optimizer.step(), or end the loop on a whole step.",
         )
 
-    def _get_rates(self) -> list[float]:
-        return [float(group["lr"]) for optimizer in self.optimizers for group in optimizer.param_groups]
-
     def _report(self, kind: str, message: str) -> None:
         if kind not in self._reported:
             self._reported.add(kind)
             # Advice to accumulate or apply the gradients of a pass for another model would train this one on them.
             warn(SKIPPED_STEP if kind == "steps" and self._was_skipped else message)
+
+
+def _read_settings(optimizer: Optimizer, group: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of the numbers among a parameter group's hyperparameters."""
+
+    def read(value: Any) -> Any:
+        if isinstance(value, (tuple, list)):
+            return list(map(read, value))
+        return value.tolist() if isinstance(value, Tensor) else value if isinstance(value, Real) else None
+
+    return {name: read(group.get(name)) for name in ("lr", *optimizer.defaults)}
 
 
 def observe_ddp(on_forward: Callable[[nn.Module], None], until: ExitStack) -> None:

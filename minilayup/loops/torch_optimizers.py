@@ -35,6 +35,9 @@ class TorchOptimizers(Rule):
         scheduler: Function that creates a scheduler for each optimizer, or None.
         total_steps: The second argument of that function, or None.
         is_split: Whether the context steps the optimizers, for which they must allow being split by layer.
+
+    Attributes:
+        unapplied: The current step's gradients of the parameters that no optimizer has, by the parameter's ``id``.
     """
 
     def __init__(
@@ -47,6 +50,7 @@ class TorchOptimizers(Rule):
         if scheduler is not None:
             self.schedulers = [create_scheduler(scheduler, instance, total_steps) for instance in self.optimizers]
 
+        self.unapplied: dict[int, Tensor] = {}
         self._model = model
         self._class = optimizer if isinstance(getattr(optimizer, "func", optimizer), type) else None
         self._known = {parameter for parameter in model.parameters() if parameter.requires_grad}
@@ -67,7 +71,7 @@ class TorchOptimizers(Rule):
         """Make the loop's ``optimizer.step()`` call ``replacement(optimizer)``, until a stack is closed."""
         self._steps = {optimizer: optimizer.step for optimizer in self.optimizers}
         for optimizer in self.optimizers:
-            step = partial(replacement, optimizer)
+            step = partial(torch.compiler.disable(replacement), optimizer)  # The loop may compile its step.
             vars(step)["_wrapped_by_lr_sched"] = True  # Otherwise schedulers warn that step() was overridden.
             until.enter_context(patch.object(optimizer, "step", step))
 
@@ -82,6 +86,7 @@ class TorchOptimizers(Rule):
 
     def begin_step(self) -> None:
         """Find each parameter's optimizer and group, which the user may have changed since the previous step."""
+        self.unapplied.clear()
         self._ended_groups: dict[Optimizer, list[dict[str, Any]]] = {}
         self._members = {
             id(parameter): (parameter, optimizer, index)
@@ -99,6 +104,8 @@ class TorchOptimizers(Rule):
                 parameter.grad = grad
                 parameters.append(parameter)
                 due.setdefault(optimizer, {}).setdefault(index, []).append(parameter)
+            else:
+                self.unapplied[key] = grad
 
         # As with the built-in rules, the rest of the backward pass may read the updated weights.
         with torch.autograd._unsafe_preserve_version_counter(tuple(parameters)):  # type: ignore[attr-defined]

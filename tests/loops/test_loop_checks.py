@@ -91,30 +91,118 @@ def test_step_applies_scaled_gradients():
     assert_same_weights(model, reference)
 
 
-def halve_rate(model, optimizer):
-    optimizer.param_groups[0]["lr"] /= 2
-
-
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "loop", "message"),
     [
         ({"micro_batches": 4}, {"has_step": False}, r"zero_grad\(\).*micro_batches=4.*optimizer.step\(\)"),
         ({"micro_batches": 3}, {"has_step": False, "every": 1, "batches": 1}, "zero_grad.*micro_batches=3"),
-        ({"optimizer": None}, {"every": 1}, "its own Adam.*optimizer="),
-        ({"optimizer": optim.Adam}, {"every": 1}, "its own Adam.*optimizer="),
-        ({}, {"every": 1, "before_step": halve_rate}, r"Set the rate before backward\(\)"),
     ],
 )
 def test_difference_from_torch_is_reported_once(options, loop, message):
     model = make_mlp()
     optimizer = optim.Adam(model.parameters())
-    before_step = partial(loop.get("before_step", lambda *_: None), model, optimizer)
     with pytest.warns(UserWarning, match=message) as caught:
         warnings.simplefilter("always")
-        with lu.layerwise(model, **{"optimizer": optimizer, **options}):
-            train_epochs(model, optimizer, **{**loop, "before_step": before_step})
+        with lu.layerwise(model, optimizer, **options):
+            train_epochs(model, optimizer, **loop)
     assert len(caught) == 1
+
+
+def train_with_two(model, port, before_steps=lambda *_: None, between_steps=lambda *_: None, wrap=lambda step: step):
+    """Train the matrices with SGD and the biases with Adam, inside ``port(model, sgd, adam)``."""
+    sgd = optim.SGD([p for p in model.parameters() if p.dim() == 2], lr=0.1, momentum=0.9)
+    adam = optim.Adam([p for p in model.parameters() if p.dim() == 1], lr=0.01)
+
+    @wrap
+    def step():
+        sgd.step()
+        between_steps(sgd, adam)
+        adam.step()
+
+    with port(model, sgd, adam):
+        for batch in make_batches(4):
+            model.zero_grad()
+            compute_loss(model, *batch).backward()
+            before_steps(sgd, adam)
+            step()
+
+
+def stay_plain(*_):
+    return nullcontext()
+
+
+def pass_both(model, *optimizers, **options):
+    return lu.layerwise(model, list(optimizers), **options)
+
+
+def halve(index, name):
+    def change(*optimizers):
+        optimizers[index].param_groups[0][name] /= 2
+
+    return change
+
+
+def clip_biases(sgd, adam):
+    clip_grad_norm_(adam.param_groups[0]["params"], 0.01)
+
+
+@pytest.mark.parametrize("options", [{}, {"update": "block"}, {"micro_batches": 2}])
+@pytest.mark.parametrize("loop", [{}, {"before_steps": clip_biases}, {"before_steps": halve(1, "lr")}])
+def test_optimizer_that_was_not_passed_trains_its_parameters_as_in_torch(options, loop):
+    model, reference = make_twins()
+    train_with_two(model, lambda model, sgd, _: lu.layerwise(model, sgd, **options), **loop)
+    train_with_two(reference, stay_plain, **loop)
+    assert_same_weights(model, reference)
+
+
+@pytest.mark.parametrize(
+    "port",
+    [
+        lambda model, *_: lu.layerwise(model),
+        lambda model, *_: lu.layerwise(model, optim.Adam),
+        lambda model, sgd, _: lu.layerwise(model, sgd, max_layer_grad_norm=1.0),
+        lambda model, sgd, _: lu.layup(model, sgd, update="layer"),
+    ],
+)
+def test_optimizer_whose_gradients_are_gone_is_refused(port):
+    with pytest.raises(lu.ArgumentError, match=r"its own .* has no effect.*optimizer="):
+        train_with_two(make_mlp(), port)
+
+
+@pytest.mark.parametrize(
+    ("loop", "message"),
+    [
+        ({"before_steps": halve(0, "lr")}, "lr from 0.1 to 0.05"),
+        ({"before_steps": halve(0, "momentum")}, "momentum from 0.9 to 0.45"),
+        ({"between_steps": halve(1, "lr")}, "lr from 0.01 to 0.005"),
+    ],
+)
+def test_late_hyperparameter_is_refused(loop, message):
+    with pytest.raises(lu.ArgumentError, match=rf"{message}.*before backward\(\)"):
+        train_with_two(make_mlp(), pass_both, **loop)
+
+
+def test_update_that_waits_for_the_first_step_takes_the_hyperparameters_of_that_time():
+    waiting = partial(pass_both, micro_batches=2)
+    model, reference = make_twins()
+    train_with_two(model, waiting, before_steps=halve(1, "lr"))
+    train_with_two(reference, stay_plain, before_steps=halve(1, "lr"))
+    assert_same_weights(model, reference)
+    with pytest.raises(lu.ArgumentError, match="already made that update"):
+        train_with_two(model, waiting, between_steps=halve(1, "lr"))
+
+
+def compile_step(step):
+    torch.compiler.reset()
+    return torch.compile(step, backend="eager")
+
+
+@pytest.mark.parametrize("loop", [{"between_steps": halve(0, "lr")}, {"wrap": compile_step}], ids=["rate", "compiled"])
+def test_correct_loop_with_two_optimizers_is_exact_and_quiet(loop):
+    model, reference = make_twins()
+    train_with_two(model, pass_both, **loop)
+    train_with_two(reference, stay_plain, **loop | {"wrap": lambda step: step})
+    assert_same_weights(model, reference)
 
 
 def clip_norm(model, limit=0.5):
