@@ -82,6 +82,8 @@ class BackwardContext(layerwise):
         wait_for(self._group.transport.side_streams.of(self._group.rank), self._replica.device)
 
     def _update_layers(self, grads: dict[int, Grads]) -> None:
+        for index, layer_grads in grads.items():
+            self.before_update(zip(self._replica.layers[index].parameters, layer_grads))
         if not self._has_seen_forward and self._lr is None:
             self._wait_for_sends()
         if self._lr is None:  # A NaN in the loss reaches the step's first gradient.
@@ -92,6 +94,9 @@ class BackwardContext(layerwise):
             with torch.no_grad():
                 for index in grads:
                     self._group.transport.send(self._group.peer, index, writer=0)
+
+    def _can_return_grads(self) -> bool:
+        return False  # An update outside the backward pass would be missing from the layers that this step has sent.
 
     def _on_step_end(self) -> None:
         super()._on_step_end()

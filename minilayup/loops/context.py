@@ -1,6 +1,7 @@
 """The base class of the context managers for custom training loops, with their step count and state dict."""
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from types import TracebackType
 from typing import Any, Self
@@ -13,6 +14,8 @@ from ..rules import Rule
 from ..schedules import Schedule, resolve_schedule
 from ..weights.memory import Memory, is_compatible
 from .torch_optimizers import TorchOptimizers
+
+Update = Iterable[tuple[Tensor, Tensor | None]]  # Parameters, with the gradients that an optimizer is about to apply.
 
 OPEN_CONTEXTS: list[Context] = []  # Other threads may change it during an iteration, which a set forbids.
 
@@ -27,6 +30,7 @@ class Context(ABC):
         self.rule = rule
         self.schedule = resolve_schedule(schedule)
         self.steps = 0
+        self.before_update: Callable[[Update], None] = lambda update: None  # `minilayup.layup` sets it.
         self._rule_memory = Memory()
         self._was_entered = False
 

@@ -8,11 +8,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from types import TracebackType
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
+from tqdm import tqdm
 
 from ..errors import ArgumentError, check_type, choose, number, positive_int
 from ..optimizers.schedulers import Scheduled
@@ -22,9 +24,11 @@ from ..runtime.gpu.streams import select_device
 from ..runtime.network.named_weights import get_weight_names
 from ..weights.model_checks import reject_mps
 from ..weights.replica import device_of, trainable
-from .context import OPEN_CONTEXTS
+from .context import OPEN_CONTEXTS, Update
+from .epoch import Epoch
+from .epoch_batches import EpochBatches
+from .epoch_checks import AccumulationCheck
 from .loop_checks import observe_ddp
-from .shared_epoch import SharedEpoch
 lazy from ..runtime.network.handshake import WEIGHT_ORDER  # The lazy imports load ZeroMQ.
 lazy from .backward_context import BackwardContext
 lazy from .peer_group import PeerGroup
@@ -170,7 +174,7 @@ class layup:
         self.rank = self._group.rank
         self.ranks = self._group.world_size
         self._state = StateGossip(model, self._group)
-        self._epoch: SharedEpoch | None = None
+        self._epochs: list[Epoch] = []  # The calls of `enumerate` whose end the ranks have yet to agree on.
         self._position = 0
         self._until_exit = ExitStack()
 
@@ -207,7 +211,7 @@ class layup:
         To resume within an epoch, save it together with the scheduler, and pass it as ``start``. After the context, it
         is the same on all ranks.
         """
-        return self._position if self._epoch is None else self._epoch.position
+        return self._epochs[0].position if self._epochs else self._position
 
     def enumerate(
         self,
@@ -221,36 +225,70 @@ class layup:
         """Yield ``(index, batch)`` for this rank's part of an epoch, in which a faster rank takes more batches.
 
         The index is the one that DDP has for the batch. It never decreases, but a fast rank repeats indices and a
-        straggler skips them. No rank waits for another's training. If a rank is lost, the others finish the epoch, and
-        only the batches that it has claimed most recently can be skipped or repeated. All ranks must call this method
-        equally often, with the same options.
+        straggler skips them. If a rank is lost, the others finish the epoch, and only the batches that it has claimed
+        most recently can be skipped or repeated. All ranks must iterate over this method's result equally often, with
+        the same options. They wait for each other before the first batch, and not again until the epoch has ended.
 
         Args:
-            loader: A ``DataLoader`` or any other iterable with a length, which may be wrapped in ``tqdm``. With a
-                ``DistributedSampler``, the ranks together get each of DDP's batches once, so they need the same
-                dataset. Otherwise they get as many items as with DDP, and each rank repeats its own as needed.
+            loader: A ``DataLoader``, a wrapper around one, or any other iterable. The ranks share their batches if
+                their datasets have equal lengths, and their samplers declare the rank and the number of ranks, as a
+                ``DistributedSampler`` does. Otherwise each rank trains on its own batches. With ``range(steps)``, they
+                share the steps, and the loop fetches its own batches.
             on_step: Function without arguments that every rank calls once for each step of DDP, between two batches.
-                If the loop ends with ``break``, the context makes the missing calls on exit.
+                After a ``break``, the missing calls follow on exit, or before the next epoch's first batch.
             accumulation: Batches per step of DDP. A rank gets these with consecutive indices. Fewer batches at the end
                 of the epoch count as a step if the loop steps an optimizer after them.
-            start: The first index, such as a saved `position`.
-            stop: The index before which all ranks stop, if that is before the end of the epoch.
+            start: The first index, such as a saved `position`. If the previous call with this loader ended there, its
+                epoch continues in the same order. A rank that trains on its own batches continues that call's iterator.
+            stop: The index before which all ranks stop, if that is before the end of the epoch. It is rounded up to the
+                end of a step.
 
         Raises:
-            ArgumentError: If the context is not open, the model runs collectives, or the loader has no length or
-                wraps a ``DataLoader`` that has a ``DistributedSampler``.
+            ArgumentError: If the context is not open, the model runs collectives, or ``start`` cannot continue the
+                epoch. Also during the loop, if an update has the gradients of more than ``accumulation`` batches, a
+                wrapper drops or adds shared batches, or ``start`` or ``stop`` meets an inexact ``len(loader)``.
         """
         if self._context not in OPEN_CONTEXTS:
             raise ArgumentError("context.enumerate needs an open context. Call it inside 'with lu.layup(...)'.")
-        if self._epoch is not None:
-            self._epoch.advance(self._epoch.trained_position)
-        elif self.ranks > 1:
-            observe_ddp(torch.compiler.disable(self._reject_collectives), self._until_exit)
+        if on_step is not None and not callable(on_step):
+            raise ArgumentError(f"on_step={on_step!r} is not a function. Pass one, such as on_step=scheduler.step.")
         for module in self._model.modules():
             if self.ranks > 1 and isinstance(module, nn.SyncBatchNorm):
                 self._reject_collectives(module)
-        self._epoch = SharedEpoch(self._group, lambda: self.steps, loader, on_step, accumulation, start, stop)
-        return iter(self._epoch)
+        bar = loader if isinstance(loader, tqdm) else None
+        batches = EpochBatches(self._group, loader if bar is None else bar.iterable, accumulation, start, stop)
+
+        if not self._epochs:  # Otherwise it is not yet known where the previous call ends.
+            batches.check_start()
+            self._until_exit.enter_context(patch.object(self._context, "before_update", self._before_update))
+            if self.ranks > 1:
+                observe_ddp(torch.compiler.disable(self._reject_collectives), self._until_exit)
+        check = AccumulationCheck(self._model, batches.accumulation)
+        epoch = Epoch(batches, check, lambda: self.steps, on_step, bar)
+        self._epochs.append(epoch)
+        return epoch.iterate(before_start=lambda: self._finish_epochs_before(epoch))
+
+    def _before_update(self, update: Update) -> None:
+        for epoch in self._epochs[:1]:
+            epoch.before_update(update)
+
+    def _finish_epochs_before(self, epoch: Epoch) -> None:
+        if count := self._epochs.index(epoch):
+            self._finish_epochs(self._gather_positions("begin another epoch", count))
+
+    def _gather_positions(self, purpose: str, count: int) -> list[tuple[int, int]]:
+        """Return the largest `Epoch.trained_position` and `Epoch.position` of all ranks, for the oldest epochs."""
+        own = [(epoch.trained_position, epoch.position) for epoch in self._epochs[:count]]
+        positions = []
+        for reports in zip(*self._group.gather(purpose, own).values()):
+            trained, reached = zip(*reports)
+            positions.append((max(trained), max(reached)))
+        return positions
+
+    def _finish_epochs(self, positions: list[tuple[int, int]]) -> None:
+        for trained, reached in positions:
+            self._epochs[0].finish(trained, reached)
+            self._position = self._epochs.pop(0).position
 
     def _reject_collectives(self, module: nn.Module) -> None:
         """Reject a part of the model, or a wrapper of it, that waits for all ranks in each training step."""
@@ -289,8 +327,9 @@ class layup:
                 self._group.mesh.close_with_error(error)
         finally:
             self._position = self.position
-            self._epoch = None
-            self._group.mesh.close()
+            while self._epochs:
+                self._epochs.pop().close()
+            self._group.close()
             self._state.release()
             self._until_exit.close()
             self._context.__exit__(kind, error, where)
@@ -301,10 +340,10 @@ class layup:
     def _wait_for_merges(self) -> None:
         """Wait for the last merges, and call ``on_step`` up to the latest step at which any rank has left its loop."""
         self._state.flush()
-        self._group.transport.finish()
-        positions = self._group.mesh.all_gather(0 if self._epoch is None else self._epoch.trained_position)
-        if self._epoch is not None:
-            self._epoch.advance(max(positions.values()))
+        self._group.transport.end_sends()
+        positions = self._gather_positions("exit the context", len(self._epochs))
+        self._group.transport.wait_for_peers()
+        self._finish_epochs(positions)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the step count and a copy of the state of the optimizer, ``scheduler`` and ``scaler``.

@@ -2,6 +2,7 @@
 
 import os
 import secrets
+import time
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping
 from contextlib import ExitStack
@@ -14,7 +15,7 @@ from torch import Tensor, nn
 from torch.distributed.constants import default_pg_timeout
 
 from ..core.batches import to_device
-from ..errors import ArgumentError, Diverged
+from ..errors import ArgumentError, Diverged, WorkerLost, warn
 from ..gossip import make_worker_rng
 from ..host.process_state import LOOPBACK
 from ..methods.layup import LayUp
@@ -34,6 +35,7 @@ from ..weights.replica import Layer, Replica, find_statistics
 from ..weights.snapshot import Snapshot, mean_layers
 
 START_TIMEOUT = default_pg_timeout.total_seconds()  # One rank may validate or save while the others wait.
+STALL_SECONDS = 60.0  # A wait for a rank that makes no step in this time is reported.
 
 _LIVENESS: dict[Ranks, Liveness] = {}  # From the latest context.
 
@@ -85,6 +87,9 @@ class PeerGroup:
         self.peer_steps = [0] * self.world_size
         self.method = LayUp(self.world_size, exchange=exchange, probability=probability)
         self._seed = seed
+        self._arrivals = [0] * self.world_size  # The number of times that each rank has called `gather`.
+        self._step_times = [0.0] * self.world_size  # When each rank's latest step was announced, or a wait began.
+        self._has_reported_stall = False
 
     def connect(self, silence: float) -> None:
         """Connect to all other ranks, with a heartbeat timeout of ``silence`` seconds."""
@@ -97,7 +102,15 @@ class PeerGroup:
                 self._environment, START_TIMEOUT, silence, previous.check if previous else None
             )
         self.mesh.on[FrameType.PROGRESS] = self._on_progress
+        self.mesh.on[FrameType.ARRIVED] = self._on_arrival
         self.counters = SharedCounters(self.mesh)
+
+    def close(self) -> None:
+        """Close the connections, and wake any prefetching thread that still waits for another rank's answer."""
+        self.mesh.close()
+        with self.mesh.changed:
+            self.mesh.error = self.mesh.error or WorkerLost("The lu.layup context has exited.")
+            self.mesh.changed.notify_all()
 
     def seek(self, steps: int) -> None:
         """Continue this rank's sequence of peers after a number of steps."""
@@ -117,6 +130,50 @@ class PeerGroup:
 
     def _on_progress(self, peer: int, frame: Frame) -> None:
         self.peer_steps[peer] = frame.number
+        self._step_times[peer] = time.monotonic()
+
+    def _on_arrival(self, peer: int, frame: Frame) -> None:
+        self._arrivals[peer] = frame.number
+
+    def gather(self, purpose: str, value: Any) -> dict[int, Any]:
+        """Return the value of each live rank, however long the others still train. This is a collective.
+
+        Args:
+            purpose: What this rank is about to do, as a phrase that follows "to". All ranks must pass the same.
+            value: Plain values and tensors.
+        """
+        if self.world_size == 1:
+            return {self.rank: value}
+        self._arrivals[self.rank] += 1
+        self.mesh.send_all(Frame(FrameType.ARRIVED, self._arrivals[self.rank]))
+        self._wait_for_arrivals(purpose)
+        reports = self.mesh.all_gather((purpose, value))
+        for rank, (other, _) in reports.items():
+            if other != purpose:
+                raise ArgumentError(
+                    f"Rank {self.rank} is about to {purpose}, but rank {rank} to {other}. Iterate over "
+                    "context.enumerate equally often on all ranks. To stop at any time, use one context per epoch."
+                )
+        return {rank: value for rank, (_, value) in reports.items()}
+
+    def _wait_for_arrivals(self, purpose: str) -> None:
+        """Wait for the other ranks to call `gather`, or until one has stalled, which this method reports."""
+
+        def list_missing() -> list[int]:
+            return [peer for peer in self.mesh.live_peers if self._arrivals[peer] < self._arrivals[self.rank]]
+
+        self._step_times = [time.monotonic()] * self.world_size
+        while not self._has_reported_stall and (missing := list_missing()):
+            slowest = min(missing, key=self._step_times.__getitem__)
+            if (seconds := self._step_times[slowest] + STALL_SECONDS - time.monotonic()) > 0:
+                self.mesh.wait(lambda: not list_missing(), seconds)
+            else:
+                self._has_reported_stall = True
+                warn(
+                    f"Rank {self.rank} is waiting to {purpose}, but rank {slowest} has made no step for "
+                    f"{STALL_SECONDS:g} seconds. The usual cause is a collective inside the loop, such as all_reduce "
+                    "or barrier, which the ranks call unequally often. Move it to after the context."
+                )
 
     def synchronize(self, model: nn.Module, settings: Mapping[str, object]) -> None:
         """Check that all ranks have the same model and settings, and give them the same initial weights."""

@@ -9,7 +9,7 @@ from torch import nn
 from ..errors import ArgumentError
 from ..rules import Rule
 from ..weights.model_checks import check_model
-from .context import Context
+from .context import Context, Update
 from .loop_checks import get_parameters
 from .peer_group import PeerGroup
 from .state_gossip import StateGossip
@@ -69,9 +69,12 @@ class StepContext(Context):
 
     def _start(self, until: ExitStack) -> None:
         self._parameters = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
-        self._mode = StepMode(self._model, self.optimizers, self._group, self._state, self._count_step)
+        self._mode = StepMode(self._model, self.optimizers, self._group, self._state, self._on_update, self._count_step)
         until.callback(delattr, self, "_mode")  # It has the copies of the weights, and the loop may keep the context.
         self._mode.start(self._layers, until)
+
+    def _on_update(self, update: Update) -> None:
+        self.before_update(update)
 
     def _count_step(self) -> int | None:
         """Count a step, and return its peer."""

@@ -54,6 +54,7 @@ from ..runtime.network.named_weights import get_weight_names, name_weights
 from ..weights.memory import count_bytes
 from ..weights.replica import Layer, Replica, trainable
 from .bindings import HOW_TO_CHANGE, find_mismatch
+from .context import Update
 from .loop_checks import DDP_WRAPPER, OUTSIDE_MODEL, SHARDED_OPTIMIZER, get_parameters, observe_ddp
 from .loop_weights import LoopWeights, compute_norm
 from .peer_group import PeerGroup
@@ -77,6 +78,7 @@ class StepMode:
         optimizers: The optimizers that the context was given. Any other one of the model is found when it is stepped.
         group: The connections to the other ranks.
         state: The exchange of the optimizers' state.
+        before_update: Function that receives each optimizer's parameters and gradients before its step.
         count_step: Function that counts a step, and returns the peer for it, or None to send nothing.
     """
 
@@ -86,6 +88,7 @@ class StepMode:
         optimizers: list[Optimizer],
         group: PeerGroup,
         state: StateGossip,
+        before_update: Callable[[Update], None],
         count_step: Callable[[], int | None],
     ) -> None:
         self._model = model
@@ -94,6 +97,7 @@ class StepMode:
         self._known: WeakSet[Optimizer] = WeakSet()  # Every optimizer that has been stepped, for any model.
         self._hooked: WeakSet[Optimizer] = WeakSet()
         self._group = group
+        self._before_update = before_update
         self._count_step = count_step
         self._warn_once = cache(warn)
         self._running: set[Optimizer] = set()  # Optimizers whose step() has begun and not ended.
@@ -164,6 +168,7 @@ class StepMode:
             self._warn_once(DDP_WRAPPER)
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self._before_update((parameter, parameter.grad) for parameter in get_parameters(optimizer))
         self._running.add(optimizer)
         # Weight decay may turn a mask into NaN, which the loop then masks again.
         self._inspect([bucket for bucket, weights in self._buckets.items() if weights.may_have_masks], is_update=False)

@@ -1,6 +1,7 @@
 """The scripts of ``docs/from-ddp.md``, as printed there. Step counts set each rank's pace, instead of sleeps."""
 
 import difflib
+import math
 import os
 import re
 import runpy
@@ -116,6 +117,25 @@ def test_loop_that_acts_at_exact_steps_equals_the_plain_one_with_one_rank(first_
     assert run_intervals(first_step, max_steps) == run_intervals(first_step, max_steps, is_ported=False)
 
 
+@pytest.mark.parametrize(("accumulation", "saves"), [(1, [8, 16]), (3, [9, 16]), (4, [8, 18]), (7, [10, 17])])
+def test_loop_that_acts_at_exact_steps_saves_with_any_accumulation_and_a_shuffled_loader(accumulation, saves):
+    def train_step(batch):
+        samples.append(batch.item())
+        if (names["index"] + 1) % accumulation == 0 or names["index"] == 9:
+            take_step(model, optimizer)
+
+    model, optimizer = make_parts()
+    samples, saved = [], []
+    [code] = re.findall(r"```py\n(while step.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL)
+    names = {"lu": lu, "sampler": Mock(), "loader": DataLoader(range(10), shuffle=True), "scheduler": Mock()}
+    names |= {"model": model, "optimizer": optimizer, "train_step": train_step, "save": saved.append}
+    names |= {"step": 0, "max_steps": 20, "save_every": 8}
+    exec(code.replace("stop=stop", f"stop=stop, accumulation={accumulation}"), names)
+    assert sorted(samples[:10]) == sorted(samples[10:]) == list(range(10))
+    assert saved == saves
+    assert names["scheduler"].step.call_count == 2 * math.ceil(10 / accumulation)
+
+
 def run_both_interval_loops(straggler):
     warnings.filterwarnings("ignore", "Gossip skipped")
     return run_intervals(3, 43, straggler=straggler), run_intervals(3, 43, is_ported=False)
@@ -193,29 +213,25 @@ def test_teachers_are_equal_only_with_the_broadcast():
     assert controls[0] == teachers[0] == teachers[1] != controls[1]
 
 
-def train_with_accelerate(straggler, is_prepared, has_data_seed=True):
-    """Train without a common seed. Return the rank's shard, its samples, the indices of each step, and its weight."""
+def train_with_accelerate(straggler, is_prepared):
+    """Train without a common seed. Return the rank's samples, the indices of each step, and its weight."""
     from accelerate import Accelerator, utils
 
     def quote(start):
         [code] = re.findall(rf"`({start}.*?)`", DETAILS.read_text("utf-8"))
         return code
 
-    settings = quote("DataLoaderConfiguration")
-    loading = eval(settings if has_data_seed else settings.replace(", data_seed=0", ""), vars(utils).copy())
     plugin = eval(quote("GradientAccumulationPlugin"), vars(utils) | {"accumulation": 2})
-    options = eval(f"dict({quote('rng_types')})") | {"dataloader_config": loading} if is_prepared else {}
-    accelerator = Accelerator(cpu=True, gradient_accumulation_plugin=plugin, **options)
+    accelerator = Accelerator(cpu=True, gradient_accumulation_plugin=plugin)
     model, optimizer = accelerator.prepare(*make_parts())
     model = accelerator.unwrap_model(model)
     data = range(3 * (2 * STEPS + 1))  # The last step is incomplete.
     if is_prepared:
         loader = accelerator.prepare(DataLoader(data, shuffle=True))
-        loader.set_epoch(1)
     else:
         loader = DataLoader(data, sampler=DistributedSampler(data))
 
-    shard, samples, steps = [batch.item() for batch in loader], [], [[]]
+    samples, steps = [], [[]]
     with lu.layup(model, optimizer) as context:
         for index, batch in context.enumerate(loader, accumulation=2, stop=2 * STEPS):
             straggle(context, straggler)
@@ -226,24 +242,17 @@ def train_with_accelerate(straggler, is_prepared, has_data_seed=True):
             if accelerator.sync_gradients:
                 steps.append([])
     assert context.steps == len(steps) - 1
-    return shard, samples, steps[:-1], model.weight.item()
+    return samples, steps[:-1], model.weight.item()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("straggler", "is_prepared"), [(0, True), (2, False)])
 def test_settings_for_accelerate_divide_the_data_and_complete_every_step(straggler, is_prepared):
-    shards, samples, steps, weights = zip(*lu.launch(train_with_accelerate, 3, straggler, is_prepared))
-    assert sorted(chain(*shards)) == list(range(3 * (2 * STEPS + 1)))
+    samples, steps, weights = zip(*lu.launch(train_with_accelerate, 3, straggler, is_prepared))
     assert all(first % 2 == 0 and second == first + 1 for first, second in chain(*steps))
     assert len(steps[straggler]) < STEPS / 2
     assert len(set(weights)) == 1
-    assert (sorted(chain(*samples)) == sorted(chain(*(shard[:-1] for shard in shards)))) != is_prepared
-
-    if is_prepared:
-        overlapping = [
-            sample for shard, *_ in lu.launch(train_with_accelerate, 3, straggler, True, False) for sample in shard
-        ]
-        assert len(set(overlapping)) < 0.9 * len(overlapping)
+    assert len(set(chain(*samples))) == len([*chain(*samples)]) == 3 * 2 * STEPS
 
 
 def test_help_begins_with_the_port():

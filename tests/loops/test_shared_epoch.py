@@ -3,26 +3,32 @@
 import math
 import os
 import random
-from collections import Counter
+import re
+import warnings
+from collections import Counter, UserList
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from io import StringIO
+from itertools import batched, cycle, islice, product
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from enumerate_epoch import enumerate_epoch
-from ranks import outcome
+from ranks import TIMEOUT, outcome
 from shared_epochs import make_parts, straggle, take_step
 from torch import nn
-from torch.multiprocessing import ProcessRaisedException
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, TensorDataset
 from tqdm import tqdm
 
 import minilayup as lu
+from minilayup.loops import peer_group
 from minilayup.runtime.network.counter import AHEAD
+from minilayup.runtime.network.sockets import Frame, FrameType
 from tests.loops.common import assert_same_weights, make_mlp
-from tests.loops.test_step_gossip import enter_ranks, make_zeros
+from tests.loops.test_layup import set_rank
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore:Gossip skipped")
 
@@ -43,14 +49,77 @@ class Prefetching(DataLoader):
 
 
 class Preselected(DistributedSampler):
-    """A sampler whose shard does not follow its attribute ``rank``."""
+    """A sampler that selects its shard in advance."""
 
-    def __init__(self, *args):
-        super().__init__(*args)
-        self.indices = list(super().__iter__())
+    def __init__(self, data, size):
+        super().__init__(data)
+        self.indices = list(super().__iter__())[:size]
 
     def __iter__(self):
         return iter(self.indices)
+
+    def __len__(self):
+        return len(self.indices)
+
+
+class Buckets(BatchSampler):
+    """A sampler in which each bucket ends with a small batch, which the inherited length does not count."""
+
+    def __iter__(self):
+        order = list(self.sampler)
+        for bucket in range(9):
+            yield from batched(order[bucket::9], self.batch_size, strict=False)
+
+
+class CountsSamples(BatchSampler):
+    def __len__(self):
+        return len(self.sampler)
+
+
+class SplitDataset(UserList):
+    def __init__(self):
+        self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
+        self.data = [(self.rank, index) for index in range(BATCHES)]
+
+
+class Repeating:
+    def __init__(self, sampler):
+        self.sampler = sampler
+
+    def __iter__(self):
+        return cycle(self.sampler)
+
+
+class Endless(DataLoader):
+    """A loader that ends the epochs of an endless sampler, as timm's MultiEpochsDataLoader does."""
+
+    def __len__(self):
+        return BATCHES
+
+    def __iter__(self):
+        return islice(super().__iter__(), BATCHES)
+
+
+class Started:
+    """A wrapper that has started its loader before it is iterated."""
+
+    def __init__(self, loader):
+        self.loader = loader
+        self.batches = iter(loader)
+
+    def __iter__(self):
+        return self.batches
+
+
+class Shorter:
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __len__(self):
+        return 20
+
+    def __iter__(self):
+        return islice(self.loader, 20)
 
 
 class Reshuffling(DataLoader):
@@ -170,30 +239,106 @@ def test_loaders_that_shuffle_by_themselves_and_a_skipped_last_step(ranks, strag
 
 def run_other_iterables(straggler):
     dist.init_process_group("gloo")
-    rank, data = dist.get_rank(), get_dataset()
+    rank, ranks, data = dist.get_rank(), dist.get_world_size(), get_dataset()
+    unequal = range(len(data) + rank)
     iterables = {
-        "range": range(BATCHES),
-        "list": [(rank, index) for index in range(BATCHES)],
-        "own dataset": DataLoader(range(1000 * rank, 1000 * rank + BATCHES), None),
-        "own sampler": DataLoader(data, None, sampler=DistributedSampler(data, 1, 0, seed=rank)),
-        "preselected": DataLoader(data, None, sampler=Preselected(data)),
+        "list": lambda: [(rank, index) for index in range(BATCHES)],
+        "unequal lists": lambda: [(rank, index) for index in range(BATCHES - 3 * rank)],
+        "generator": lambda: ((rank, index) for index in range(BATCHES)),
+        "own dataset": lambda: DataLoader(range(1000 * rank, 1000 * rank + BATCHES), None),
+        "own sampler": lambda: DataLoader(data, None, sampler=DistributedSampler(data, 1, 0, seed=rank)),
+        "same rank": lambda: DataLoader(data, None, sampler=DistributedSampler(data, ranks, 0)),
+        "unequal datasets": lambda: DataLoader(unequal, None, sampler=DistributedSampler(unequal)),
+        "dataset with a rank": lambda: DataLoader(SplitDataset(), None),
+        "endless sampler": lambda: Endless(data, None, sampler=Repeating(DistributedSampler(data))),
+        "started": lambda: Started(DataLoader(data, None, sampler=DistributedSampler(data))),
+        "shorter": lambda: Shorter(DataLoader(data, None, sampler=DistributedSampler(data))),
     }
-    return {name: run_epoch(items, straggler) | {"own": list(items)} for name, items in iterables.items()}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        steps = run_epoch(range(BATCHES), straggler)
+        assert not [item for item in caught if "own batches" in str(item.message)]
+        reports = {name: run_epoch(make(), straggler) | {"own": list(make())} for name, make in iterables.items()}
+    return steps, reports, [str(item.message) for item in caught if "own batches" in str(item.message)]
 
 
 @pytest.mark.slow
 @RANKS
-def test_other_iterables_give_as_many_items_as_ddp_each_from_its_own(ranks, straggler):
-    launched = lu.launch(run_other_iterables, ranks, straggler)
+def test_rank_trains_on_its_own_batches_once_unless_they_are_a_shard_or_a_range(ranks, straggler):
+    steps, launched, messages = zip(*lu.launch(run_other_iterables, ranks, straggler))
     for name in launched[0]:
         reports = [each[name] for each in launched]
-        length = len(reports[0]["own"])
-        indices = Counter(index for report in reports for index, _, _ in report["seen"])
-        assert indices == dict.fromkeys(range(length), ranks), name
-        assert len(reports[straggler]["seen"]) < length / 2, name
+        longest = max(len(report["own"]) for report in reports)
         for report in reports:
-            assert [item for _, item, _ in report["seen"]] == (ranks * report["own"])[: len(report["seen"])], name
-            assert report["calls"] == length, name
+            assert report["seen"] == [(index, item, index) for index, item in enumerate(report["own"])], name
+            assert report["calls"] == report["position"] == longest, name
+    for [message] in messages:
+        assert "range(steps)" in message
+
+    assert Counter(index for report in steps for index, _, _ in report["seen"]) == dict.fromkeys(range(BATCHES), ranks)
+    assert len(steps[straggler]["seen"]) < BATCHES / 2
+    for report in steps:
+        assert [item for _, item, _ in report["seen"]] == (ranks * [*range(BATCHES)])[: len(report["seen"])]
+        assert report["calls"] == BATCHES
+
+
+def run_unequal_shards(straggler):
+    """Return epochs of samplers whose length is inexact, or differs between the ranks."""
+    dist.init_process_group("gloo")
+    data = get_dataset()
+    samplers = {
+        "buckets": Buckets(DistributedSampler(data), 4, False),
+        "counts samples": CountsSamples(DistributedSampler(data), 4, False),
+        "unequal": BatchSampler(Preselected(data, size=43 + 18 * dist.get_rank()), 2, False),
+    }
+    reports = {}
+    for (name, sampler), size in product(samplers.items(), (1, 4)):
+        loader = DataLoader(data, batch_sampler=sampler, collate_fn=tuple)
+        report = run_epoch(loader, straggler, steps_last=False, accumulation=size)
+        reports[name, size] = report | {"ddp": list(enumerate(loader))}
+        if name != "unequal":
+            with pytest.raises(lu.ArgumentError, match=r"need an exact len\(loader\)"):
+                run_epoch(loader, None, stop=4)
+    return reports
+
+
+@pytest.mark.slow
+@RANKS
+def test_listed_batches_count_instead_of_the_length(ranks, straggler):
+    launched = lu.launch(run_unequal_shards, ranks, straggler)
+    for name, size in launched[0]:
+        reports = [each[name, size] for each in launched]
+        longest = max(len(report["ddp"]) for report in reports)
+        assert count_batches(reports) == Counter(pair for report in reports for pair in report["ddp"]), name
+        assert {(report["calls"], report["position"]) for report in reports} == {(longest // size, longest)}, name
+
+
+def run_breaks(straggler):
+    """Return the calls of on_step and the positions after two epochs in one context, and after an incomplete step."""
+    model, optimizer = make_parts()
+    dist.init_process_group("gloo")
+    loader = LOADERS["plain"](get_dataset(), DistributedSampler(get_dataset()))
+    positions, steps = [], []
+    with lu.layup(model, optimizer) as context:
+        for epoch in range(2):
+            for index, _ in context.enumerate(loader, on_step=lambda: positions.append(context.position)):
+                steps.append((epoch, len(positions) - index))
+                take_step(model, optimizer)
+                if epoch == 0 and context.steps == (1 if context.rank == straggler else 9):
+                    break
+    leave = lambda index: index == 3 and dist.get_rank() == straggler  # noqa: E731
+    last = run_epoch(range(10), None, steps_last=False, leave=leave, accumulation=4)
+    return positions, {lag for epoch, lag in steps if epoch == 1}, last["calls"], last["position"]
+
+
+@pytest.mark.slow
+@RANKS
+def test_ranks_agree_on_each_epoch_after_a_break(ranks, straggler):
+    first, *others = lu.launch(run_breaks, ranks, straggler)
+    assert others == [first] * (ranks - 1)
+    positions, [lag], calls, position = first
+    assert positions == [*range(1, lag + 1), *range(1, BATCHES + 1)]
+    assert (calls, position) == (2, 10)
 
 
 def run_parts(straggler):
@@ -281,47 +426,67 @@ def test_model_that_would_hang_is_rejected():
     assert lu.launch(find_collective_errors, 2) == 2 * [["DistributedDataParallel", "SyncBatchNorm"]]
 
 
-class Logged:
-    def __init__(self, loader):
-        self.loader = loader
-
-    def __iter__(self):
-        return iter(self.loader)
-
-    def __len__(self):
-        return len(self.loader)
-
-
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_wrapper_that_would_lose_a_stragglers_batches_is_rejected(ranks, monkeypatch):
-    with enter_ranks(monkeypatch, make_zeros(ranks)) as contexts:
-        shared = DataLoader(range(8), sampler=DistributedSampler(range(8), ranks, 0))
-        for wrapper in (Logged(shared), Logged(Logged(shared)), Logged(tqdm(shared, disable=True))):
-            with pytest.raises(lu.ArgumentError, match="Logged hides") if ranks > 1 else nullcontext():
-                contexts[0].enumerate(wrapper)
-        for context in contexts:
-            assert len(context.enumerate(Logged(DataLoader(range(8))))) == 8
-
-
-class OnePass:
-    def __init__(self):
-        self.items = iter(range(BATCHES))
-
-    def __iter__(self):
-        return self.items
-
-    def __len__(self):
-        return BATCHES
+def call_unequally(make_options):
+    model, optimizer = make_parts()
+    with pytest.raises(lu.ArgumentError) as caught, lu.layup(model, optimizer) as context:
+        for options in make_options(context.rank):
+            list(context.enumerate(range(4), **options))
+    return str(caught.value)
 
 
 @pytest.mark.slow
-def test_iterable_that_cannot_restart_does_not_lose_steps_silently():
-    with pytest.raises(ProcessRaisedException, match="iterating that again gave none"):
-        lu.launch(run_one_pass, 2)
+@pytest.mark.parametrize(
+    ("make_options", "message"),
+    [(lambda rank: [{}] * (1 + rank), "equally often"), (lambda rank: [{"start": rank}], "differ in start= (0, 1)")],
+)
+def test_ranks_that_call_differently_get_an_error_instead_of_hanging(make_options, message):
+    assert [message in error for error in lu.launch(call_unequally, 2, make_options)] == [True, True]
 
 
-def run_one_pass():
-    run_epoch(OnePass(), straggler=1)
+def stall(has_collective):
+    """Let rank 1 enter a collective that rank 0 joins only once it has reported the wait."""
+    dist.init_process_group("gloo")
+    model, optimizer = make_parts()
+    messages = []
+
+    def report(message):
+        messages.append(message)
+        dist.barrier()
+
+    peer_group.warn = report
+    peer_group.STALL_SECONDS = 0.05 if has_collective and dist.get_rank() == 0 else TIMEOUT
+    with lu.layup(model, optimizer) as context:
+        take_step(model, optimizer)
+        if context.rank == 1 and has_collective:
+            dist.barrier()
+    return messages
+
+
+@pytest.mark.slow
+def test_rank_that_waits_for_a_stalled_one_names_the_usual_cause_once():
+    [message], [] = lu.launch(stall, 2, True)
+    assert re.search("waiting to exit.*rank 1 has made no step.*collective inside the loop", message)
+    assert lu.launch(stall, 2, False) == [[], []]
+
+
+def test_wait_for_a_rank_that_keeps_stepping_is_not_reported(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(peer_group, "time", clock)
+
+    def wait(predicate, seconds):
+        if clock.now < 500:
+            clock.now += seconds - 1
+            group._on_progress(1, Frame(FrameType.PROGRESS, 0))
+            clock.now += 1
+        else:
+            clock.now += seconds
+
+    set_rank(monkeypatch, 0, 2, 1)
+    group = peer_group.PeerGroup("average", 1.0, 0)
+    group.mesh = Mock(live_peers=[1], wait=wait, all_gather=lambda report: {0: report})
+    with pytest.warns(UserWarning, match="no step for 60 seconds"):
+        group.gather("exit", None)
+    assert 500 + 59 <= clock.now <= 500 + 2 * 60
 
 
 # One process
@@ -366,7 +531,8 @@ def test_one_rank_equals_a_plain_loop(is_distributed, accumulation, steps_last, 
 @pytest.mark.parametrize(
     ("loader", "options", "message"),
     [
-        (iter([]), {}, "has no length"),
+        (iter(range(8)), {"start": 2}, "can restart"),
+        (DataLoader(range(8), shuffle=True), {"start": 2}, "RandomSampler now draws another order"),
         (range(8), {"on_step": 3}, "not a function"),
         (range(8), {"accumulation": 0}, "accumulation"),
         (range(8), {"start": 9}, "start=9"),

@@ -536,8 +536,8 @@ class Link:
             monkeypatch.setattr(module, "time", SimpleNamespace(perf_counter=lambda: self.now))
 
     def _wait_virtually(self, predicate, limit=None):
-        if limit is None:
-            return self._wait(predicate)
+        if limit is None or limit > 1:  # Longer than a step, so not for a reply.
+            return self._wait(predicate, limit)
         self.waits[-1] += 0 if predicate() else min(limit, self.latency)
         if self.latency < limit:
             self.deliver(self.now + self.latency)

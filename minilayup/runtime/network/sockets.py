@@ -45,6 +45,7 @@ class FrameType(IntEnum):
     GRANT = 15  # Answers a CLAIM.
     STATE = 16  # Optimizer state to merge.
     STATE_REPLY = 17  # The differences that merging a STATE has found.
+    ARRIVED = 18  # The sender waits for all ranks of a custom loop. The number counts these waits.
 
 
 PRIORITY_TYPES = {
@@ -57,6 +58,7 @@ PRIORITY_TYPES = {
     FrameType.CLOSE_ACK,
     FrameType.CLAIM,
     FrameType.GRANT,
+    FrameType.ARRIVED,
 }
 
 

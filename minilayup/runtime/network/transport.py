@@ -96,10 +96,17 @@ class MeshTransport(LinkTransport):
 
     def finish(self) -> None:
         """Wait until every layer that this rank sent is merged, then until all live peers have done the same."""
-        mesh = self._mesh
+        self.end_sends()
+        self.wait_for_peers()
+
+    def end_sends(self) -> None:
+        """Wait until every layer that this rank sent is merged, and tell all peers that no more will follow."""
         self.flush()
-        mesh.send_all(Frame(FrameType.FINISHED))
-        mesh.wait(lambda: self._finished_peers.issuperset(mesh.live_peers))
+        self._mesh.send_all(Frame(FrameType.FINISHED))
+
+    def wait_for_peers(self) -> None:
+        """Wait until all live peers have called `end_sends`, and their layers are merged."""
+        self._mesh.wait(lambda: self._finished_peers.issuperset(self._mesh.live_peers))
         synchronize(self.replica.devices)
 
     def release(self) -> None:
