@@ -20,13 +20,13 @@ class BatchList:
     """A sequence of batches of sample indices, each of which is pickled. An integer takes five bytes instead of 40.
 
     Attributes:
-        data: The pickles, as bytes.
+        data: The pickles.
         offsets: Where each pickle begins in ``data``, and where the last one ends.
         globals: The classes and functions of this rank's own batches, by name. Unpickling can call no others.
     """
 
-    data: Tensor
-    offsets: Tensor
+    data: memoryview
+    offsets: memoryview
     globals: dict[str, Any]
 
     @classmethod
@@ -39,14 +39,18 @@ class BatchList:
             pickler.dump(batch)
             pickler.clear_memo()
             offsets.append(len(data))
-        return cls(torch.from_numpy(numpy.asarray(data)), torch.from_numpy(numpy.asarray(offsets)), pickler.globals)
+        return cls(memoryview(data), memoryview(offsets), pickler.globals)
+
+    def decode_peer(self, data: bytes, offsets: bytes) -> BatchList:
+        """Return another rank's list, given the bytes of its ``data`` and ``offsets``."""
+        return BatchList(memoryview(data), memoryview(offsets).cast("q"), self.globals)
 
     def __len__(self) -> int:
         return len(self.offsets) - 1
 
     def __getitem__(self, index: int) -> Any:
-        begin, end = self.offsets.numpy()[index : index + 2]
-        return _Unpickler(self.data.numpy()[begin:end].tobytes(), self.globals).load()
+        data = self.data[self.offsets[index] : self.offsets[index + 1]]
+        return _Unpickler(data, self.globals).load()
 
 
 class _Pickler(pickle.Pickler):
@@ -68,7 +72,7 @@ class _Pickler(pickle.Pickler):
 
 
 class _Unpickler(pickle.Unpickler):
-    def __init__(self, data: bytes, known: dict[str, Any]) -> None:
+    def __init__(self, data: memoryview, known: dict[str, Any]) -> None:
         super().__init__(io.BytesIO(data))
         self._known = known
 

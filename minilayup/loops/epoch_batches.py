@@ -232,7 +232,7 @@ class EpochBatches:
         if can_load:
             offer = {"samples": get_length(self._parts.data_loader.dataset)}
             if own is not None:
-                offer |= {"data": own.data, "offsets": own.offsets}
+                offer["batches"] = (own.data, own.offsets)
         reports = self._exchange(offer)
         offers = {rank: report["offer"] for rank, report in reports.items()}
         sizes = {None if each is None else each["samples"] for each in offers.values()}
@@ -246,7 +246,9 @@ class EpochBatches:
                 )
             shards = self._paused.shards
         elif can_share and own is not None:
-            shards = {rank: BatchList(each["data"], each["offsets"], own.globals) for rank, each in offers.items()}
+            shards = {rank: own.decode_peer(*each["batches"]) for rank, each in offers.items()} | {
+                self._group.rank: own
+            }
         else:
             return
 

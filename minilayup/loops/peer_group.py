@@ -1,5 +1,6 @@
 """The communication behind `minilayup.layup`: connecting the ranks, drawing peers and averaging the final replicas."""
 
+import marshal
 import os
 import secrets
 import time
@@ -140,14 +141,16 @@ class PeerGroup:
 
         Args:
             purpose: What this rank is about to do, as a phrase that follows "to". All ranks must pass the same.
-            value: Plain values and tensors.
+            value: Numbers, strings and containers of them. A buffer arrives as bytes.
         """
         if self.world_size == 1:
             return {self.rank: value}
         self._arrivals[self.rank] += 1
         self.mesh.send_all(Frame(FrameType.ARRIVED, self._arrivals[self.rank]))
         self._wait_for_arrivals(purpose)
-        reports = self.mesh.all_gather((purpose, value))
+        # Mesh.all_gather would take milliseconds, because it serializes with torch.save.
+        gathered = self.mesh.decide(marshal.dumps((purpose, value)), marshal.dumps, None)
+        reports = {rank: marshal.loads(report) for rank, report in sorted(marshal.loads(gathered).items())}
         for rank, (other, _) in reports.items():
             if other != purpose:
                 raise ArgumentError(

@@ -49,4 +49,4 @@ def test_list_takes_few_bytes_per_sample(convert):
 def test_peer_can_name_only_what_the_own_batches_contain():
     theirs, own = BatchList.collect([os.getcwd]), BatchList.collect([Sized(1, 2)])
     with pytest.raises(lu.ArgumentError, match=r"another rank's sampler yields \w+.getcwd"):
-        BatchList(theirs.data, theirs.offsets, own.globals)[0]
+        own.decode_peer(bytes(theirs.data), bytes(theirs.offsets))[0]

@@ -483,7 +483,7 @@ def test_wait_for_a_rank_that_keeps_stepping_is_not_reported(monkeypatch):
 
     set_rank(monkeypatch, 0, 2, 1)
     group = peer_group.PeerGroup("average", 1.0, 0)
-    group.mesh = Mock(live_peers=[1], wait=wait, all_gather=lambda report: {0: report})
+    group.mesh = Mock(live_peers=[1], wait=wait, decide=lambda report, combine, _: combine({0: report}))
     with pytest.warns(UserWarning, match="no step for 60 seconds"):
         group.gather("exit", None)
     assert 500 + 59 <= clock.now <= 500 + 2 * 60
