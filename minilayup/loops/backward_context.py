@@ -14,6 +14,7 @@ from ..weights.flattening import disable_flattening
 from ..weights.hooks import Grads
 from ..weights.replica import Replica
 from .bindings import HOW_TO_CHANGE
+from .context import Update
 from .layerwise import layerwise
 from .peer_group import PeerGroup
 from .private_memory import copy_common_memory
@@ -28,13 +29,22 @@ class BackwardContext(layerwise):
         model: The model to train in place.
         group: The connections to the other ranks.
         state: The exchange of the optimizers' state.
+        before_update: Function that receives each layer's parameters and gradients before its update.
         **options: The other arguments of `layerwise`.
     """
 
-    def __init__(self, model: nn.Module, group: PeerGroup, state: StateGossip, **options: Any) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        group: PeerGroup,
+        state: StateGossip,
+        before_update: Callable[[Update], None],
+        **options: Any,
+    ) -> None:
         super().__init__(model, **options)
         self._group = group
         self._state = state
+        self._before_update = before_update
         self._last_gradient = torch.zeros(())  # The sum of one of the latest step's gradients.
         self._checks.other_mode = "update='step', or "
 
@@ -83,7 +93,7 @@ class BackwardContext(layerwise):
 
     def _update_layers(self, grads: dict[int, Grads]) -> None:
         for index, layer_grads in grads.items():
-            self.before_update(zip(self._replica.layers[index].parameters, layer_grads))
+            self._before_update(zip(self._replica.layers[index].parameters, layer_grads))
         if not self._has_seen_forward and self._lr is None:
             self._wait_for_sends()
         if self._lr is None:  # A NaN in the loss reaches the step's first gradient.

@@ -1,7 +1,7 @@
 """The base class of the context managers for custom training loops, with their step count and state dict."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import ExitStack
 from types import TracebackType
 from typing import Any, Self
@@ -30,7 +30,6 @@ class Context(ABC):
         self.rule = rule
         self.schedule = resolve_schedule(schedule)
         self.steps = 0
-        self.before_update: Callable[[Update], None] = lambda update: None  # `minilayup.layup` sets it.
         self._rule_memory = Memory()
         self._was_entered = False
 

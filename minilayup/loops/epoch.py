@@ -57,7 +57,7 @@ class Epoch:
         if self._has_ended():
             return
         before_start()
-        self._check.before_first_batch()
+        self._check.observe_backward()
         for index, batch in self._batches.load(self._finish_steps_before):
             self._latest = (index - index % self._accumulation + self._accumulation, self._count_steps())
             yield index, batch
@@ -68,6 +68,10 @@ class Epoch:
         self._finish_steps_before(self._batches.end)
         self._advance(self.trained_position)
         self._reached = self._batches.end
+        if (
+            self._check.looks_ahead
+        ):  # A prefetcher still holds the last batch, unlike a loop that has skipped the first.
+            self._check.observe_backward()
         if self._bar is not None:
             self._bar.close()
 
@@ -96,7 +100,8 @@ class Epoch:
     def before_update(self, update: Update) -> None:
         """Reject an update that has the wrong gradients, or for whose step ``on_step`` has already run."""
         is_prefetched = self._fetching_thread not in (self._thread, threading.current_thread())
-        is_after_last_call = self._check.looks_ahead and self._done == self._reached == self._batches.end > 0
+        has_made_last_call = self._done == self._reached == self._batches.end
+        is_after_last_call = has_made_last_call and self._check.looks_ahead and self._check.has_gradients
         if self._on_step is not None and (is_prefetched or is_after_last_call):
             raise ArgumentError(EARLY_ON_STEP)
         self._check.before_update(update)

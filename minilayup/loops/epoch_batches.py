@@ -1,12 +1,8 @@
 """The batches that a rank gets from `minilayup.layup.enumerate`.
 
 If the loaders are shards of one dataset, each rank lists its batches with its own sampler, and the ranks exchange these
-lists. In each step of DDP, every rank trains on ``accumulation`` batches of its shard. Here a rank *claims* the next
-such group from a shared counter, whichever shard it belongs to, and its ``DataLoader`` loads these batches in place of
-its sampler's. Any other loader is iterated as in a plain loop, so the rank trains on its own batches.
-
-Some steps are not shared. Each rank makes its own first step, so that a script can rely on having trained. It also
-takes its own batches after the last step that is whole in all shards, because only its loop knows what to do there.
+lists. A rank then claims batches of any shard, and its ``DataLoader`` loads these in place of its sampler's. Any other
+loader is iterated as in a plain loop, so the rank trains on its own batches.
 """
 
 import sys
@@ -14,27 +10,28 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from functools import cache
-from itertools import chain, count, dropwhile, islice, tee
+from itertools import chain, count, dropwhile, islice
 from typing import Any
 
 from ..errors import ArgumentError, positive_int, warn
 from .batch_list import BatchList
+from .epoch_claims import Claim, claim_batches, duplicate_claims
 from .loader_parts import LoaderParts, get_length
-from .paused_epoch import PausedEpoch, get_paused, set_paused
+from .paused_epoch import PausedEpoch, free_abandoned_epochs, get_paused, set_paused
 lazy from .peer_group import PeerGroup
 
-Claim = tuple[int, int]  # The index of a batch within a shard, and that shard's rank.
 Items = Iterator[tuple[int, Any]]  # Batches with their indices.
 
 NOT_SHARED = (
-    "Each rank trains on its own batches, so the ranks wait for a straggler at the end of the context. To let them "
-    "take over its batches, use one DataLoader without load_state_dict, with the same dataset on all ranks and a "
-    "DistributedSampler. Or pass range(steps) to context.enumerate, and fetch each batch in the loop."
+    "Each rank trains on its own batches, so the ranks wait for a straggler at the end of the context. To share them, "
+    "the ranks need datasets of equal lengths, a sampler that has a length and declares its rank, as a "
+    "DistributedSampler does, and a DataLoader that has no load_state_dict and restarts in each epoch. "
+    "Otherwise pass range(steps) to context.enumerate, and fetch each batch in the loop."
 )
 CHANGED_COUNT = (
-    "{name} has yielded {comparison} items than its sampler had batches for this rank, so the indices were wrong. "
-    "If the ranks share their batches, a wrapper must yield one item for each, and end when its DataLoader does, not "
-    "after len(loader) items. Skip or split batches in the loop's body instead."
+    "This {name} has yielded {comparison} items than its sampler had batches for this rank. If the ranks share their "
+    "batches, a wrapper must iterate its DataLoader once per epoch, yield one item for each batch, and end when the "
+    "DataLoader does, not after len(loader) items. Skip or split batches in the loop's body instead."
 )
 _warn_once = cache(warn)
 
@@ -70,11 +67,16 @@ class EpochBatches:
             self._stop = stop + -stop % self.accumulation  # Rounded up to the end of a step.
         self.end = max(self.start, min(self._stop, self._length))
 
+        self._is_shard = group.world_size > 1 and self._parts.is_shard(group.rank, group.world_size)
+        self._epochs: list[list[int]] = []  # See `PausedEpoch.epochs`.
         self._paused: PausedEpoch | None = None  # The epoch that these batches continue.
         self._shards: dict[int, BatchList] | None = None  # Set if the ranks share their batches.
+        self._claims_to_train: Iterator[Claim] = iter(())
+        self._claims_to_load: Iterator[Claim] = iter(())
         self._items: Items | None = None  # Set while this rank iterates its own.
         self._latest: tuple[int, Any] | None = None
         self._has_exchanged = False
+        self._is_bypassed = False  # Whether a wrapper has yielded a batch without asking a shard's sampler.
         self._error: Exception | None = None  # From the sampler's replacement.
         self._lock = threading.Lock()  # A wrapper may run the sampler's replacement in a thread.
 
@@ -94,13 +96,12 @@ class EpochBatches:
     def load(self, before_batch: Callable[[int], None]) -> Items:
         """Yield the batches, and call a function with each later index before loading it. This is a collective."""
         self.check_start()
-        self._epochs = self._parts.get_epochs()
+        self._epochs.append(self._parts.get_epochs())
         paused = get_paused(self._parts, self.start)
         if self.start >= self._stop or (0 < self.start == self._length and paused is None):
             self._exchange(None)
             return
         set_paused(self._parts, None)
-        self._is_shard = self._group.world_size > 1 and self._parts.is_shard(self._group.rank, self._group.world_size)
         self._paused = paused if paused and (paused.items or self._is_shard) else None
 
         if isinstance(steps := self._parts.loader, range):
@@ -114,13 +115,16 @@ class EpochBatches:
 
         try:
             items = self._paused.items if self._paused and self._paused.items else self._start_loader()
+            self._epochs.append(self._parts.get_epochs())
             with self._lock:
                 if not self._has_exchanged:  # This rank has no batches to offer, or its loader has not asked for any.
+                    self._is_bypassed = self._is_shard and self._paused is None
                     self._share(None)
             yield from self._load_claimed(items, before_batch) if self._shards else self._load_own(items, before_batch)
         except Exception:
             self._raise_sampler_error()  # A wrapper may fail because the sampler's replacement has ended early.
             raise
+        self._epochs.append(self._parts.get_epochs())
 
     def close(self, position: int | None) -> None:
         """Keep the rest of the epoch for a call that starts at ``position``, or discard it if that is None."""
@@ -129,8 +133,7 @@ class EpochBatches:
             items = chain([self._latest], items)  # The loop has left before this batch's step.
         has_more = items is not None or any(len(shard) > (position or 0) for shard in (self._shards or {}).values())
         if position is not None and has_more:
-            epochs = (self._epochs, self._parts.get_epochs())
-            set_paused(self._parts, PausedEpoch(position, epochs, type(self._parts.loader), self._shards, items))
+            set_paused(self._parts, PausedEpoch(position, self._epochs, self._parts.kind, self._shards, items))
         self._items = None
         self._latest = None
         self._paused = None
@@ -140,7 +143,9 @@ class EpochBatches:
     def _start_loader(self) -> Items:
         """Begin a pass of the loader. Its sampler is listed when it asks for a batch, because it may set the epoch."""
         parts = self._parts
-        is_listed = self._is_shard or (self.start > 0 and parts.can_list)
+        if self._paused is None:
+            free_abandoned_epochs()
+        is_listed = self._is_shard or (parts.can_list and self._relies_on_length)
         with parts.replace_sampler(self._replace_batches) if is_listed else nullcontext():
             batches = iter(parts.loader)
             first_index = self.start if is_listed and parts.is_plain else self._find_restored_position(batches)
@@ -203,6 +208,11 @@ class EpochBatches:
                 f"The sampler has the length {length}, but has not ended after {limit} batches. If it is endless, pass "
                 "range(steps) to context.enumerate, and fetch each batch in the loop. Otherwise correct its length."
             )
+        if len(batches) < length and any(hasattr(sampler, "load_state_dict") for sampler in self._parts.samplers):
+            raise ArgumentError(
+                f"The sampler has listed {len(batches)} of its {length} batches, so it has restored a position. That "
+                "may be where an earlier listing ended. Do not load its state, and pass start=context.position instead."
+            )
         return batches
 
     # Agreeing with the other ranks
@@ -255,41 +265,12 @@ class EpochBatches:
         for rank, report in reports.items():
             self._check_length(len(shards[rank]), report["length"])
         claims = self._claim({rank: len(shard) for rank, shard in shards.items()})
-        self._claims_to_train, self._claims_to_load = map(self._iterate_with_lock, tee(claims))
+        self._claims_to_train, self._claims_to_load = duplicate_claims(claims)
         self._shards = shards
 
     def _claim(self, lengths: dict[int, int]) -> Iterator[Claim]:
-        """Return this rank's claims, given the number of batches of each rank."""
-        mesh = self._group.mesh
-        ranks = list(lengths)
         self.end = max(self.start, min(self._stop, max(lengths.values())))
-        steps = range(self.start, self.end, self.accumulation)  # The first index of each.
-        shared_steps = len(range(self.start, min(self._stop, *lengths.values()))) // self.accumulation
-        numbers = self._group.counters.claim((shared_steps - 1) * len(ranks))
-
-        def list_batches(first: int, rank: int) -> list[Claim]:
-            return [(index, rank) for index in range(first, min(first + self.accumulation, lengths[rank]))]
-
-        def claim() -> Iterator[Claim]:
-            if shared_steps:
-                yield from list_batches(steps[0], mesh.rank)
-            for number in numbers:
-                step, shard = divmod(len(ranks) + number, len(ranks))
-                yield from list_batches(steps[step], ranks[shard])
-            for first in steps[shared_steps:]:
-                yield from list_batches(first, mesh.rank)
-                for rank in ranks:
-                    if rank in mesh.lost and mesh.rank == mesh.leader:
-                        yield from list_batches(first, rank)
-
-        return claim()
-
-    def _iterate_with_lock(self, claims: Iterator[Claim]) -> Iterator[Claim]:
-        def take() -> Claim | None:
-            with self._lock:
-                return next(claims, None)
-
-        return iter(take, None)
+        return claim_batches(self._group, lengths, range(self.start, self.end, self.accumulation))
 
     # Loading
 
@@ -338,9 +319,13 @@ class EpochBatches:
         return self._stop != sys.maxsize or (self.start > 0 and self._paused is None)
 
     def _check_length(self, batches: int, length: int | None) -> None:
-        if self._relies_on_length and length not in (None, batches):
+        if length is None or batches == length:
+            return
+        comparison = "more" if batches > length else "fewer"
+        if self._is_bypassed:  # It may be replaying the batches that this rank has claimed in an earlier epoch.
+            raise ArgumentError(CHANGED_COUNT.format(name=self._name, comparison=comparison))
+        if self._relies_on_length:
             raise ArgumentError(
-                f"start= and stop= need an exact len(loader), but a loader of length {length} has "
-                f"{'more' if length is not None and batches > length else batches} batches in this epoch. "
-                "Correct its __len__, and let only start= skip batches. Or remove both options."
+                f"start= and stop= need an exact len(loader), but a loader of length {length} has {comparison} batches "
+                "than that in this epoch. Correct its __len__, or remove both options."
             )

@@ -49,31 +49,36 @@ class AccumulationCheck:
     Attributes:
         looks_ahead: Whether the loop has asked for its second batch without a backward pass or an update, as happens
             if a prefetcher wraps the result of ``enumerate``.
+        has_gradients: Whether a backward pass has followed the latest call of `observe_backward`.
     """
 
     def __init__(self, model: nn.Module, accumulation: int) -> None:
         self.looks_ahead = False
         self._parameters = list(model.parameters())
         self._accumulation = accumulation
-        self._has_trained = False
+        self.has_gradients = False
+        self._is_first_batch = True
         self._updated: set[int] = set()  # The IDs of the parameters that were updated since the latest batch began.
         self._leftovers: dict[int, LeftoverGradient] = {}
-        self._until_second_batch = ExitStack()
+        self._until_next_batch = ExitStack()
 
-    def before_first_batch(self) -> None:
-        """Observe whether the loop trains before it asks for the second batch."""
+    def observe_backward(self) -> None:
+        """Observe whether the loop runs a backward pass before it asks for another batch."""
+        self.has_gradients = False
         on_gradient = torch._disable_dynamo(lambda grad: self._on_gradient())  # type: ignore[attr-defined]
         for parameter in self._parameters:
             if parameter.requires_grad:
-                self._until_second_batch.enter_context(parameter.register_hook(on_gradient))
+                self._until_next_batch.enter_context(parameter.register_hook(on_gradient))
 
     def _on_gradient(self) -> None:
-        self._has_trained = True
+        self.has_gradients = True
 
     def after_batch(self, index: int) -> None:
         """Watch the gradients that are left over, if this batch is the last of a step."""
-        self._until_second_batch.close()
-        self.looks_ahead |= not self._has_trained
+        self._until_next_batch.close()
+        if self._is_first_batch:
+            self._is_first_batch = False
+            self.looks_ahead = not self.has_gradients and not self._updated
         # A prefetcher asks for the next step's first batch while the loop is still accumulating.
         is_step_end = (index + 1) % self._accumulation == 0 and not (self.looks_ahead and self._accumulation > 1)
         if is_step_end and torch.is_grad_enabled():
@@ -86,20 +91,19 @@ class AccumulationCheck:
 
     def before_update(self, update: Update) -> None:
         """Reject an update with the gradients of several steps."""
-        self._has_trained = True
         for parameter, grad in update:
             self._updated.add(id(parameter))
             if leftover := self._leftovers.pop(id(parameter), None):
                 leftover.handle.remove()
                 if leftover.is_mixed and grad is not None and grad.any():
                     raise ArgumentError(
-                        "The optimizer would apply the gradients of several steps, because context.enumerate counts "
-                        f"accumulation={self._accumulation} batches as a step. If the loop steps after every n "
-                        "batches, pass accumulation=n. If it skips a step, call zero_grad() there."
+                        "The optimizer would apply the gradients of several steps of context.enumerate, which has "
+                        f"accumulation={self._accumulation}. To accumulate n batches, pass accumulation=n, and step if "
+                        "(index + 1) % n == 0. If the loop skips a step, call zero_grad() there."
                     )
 
     def close(self) -> None:
         """Remove all hooks."""
-        self._until_second_batch.close()
+        self._until_next_batch.close()
         while self._leftovers:
             self._leftovers.popitem()[1].handle.remove()

@@ -133,6 +133,7 @@ class layerwise(Context):
         self._is_in_backward = False
         self._has_seen_forward = False  # Since the last backward pass. A compiled function hides the forward pass.
         self._has_parameter_grads = False  # Whether the current backward pass has reached a parameter.
+        self._returned: set[Tensor] = set()  # The parameters that `_return_grads` has given a gradient.
         self._pass_through = PassThroughGuard()
         self._previous_states: dict[str, ParameterState] = {}  # Optimizer state from before `_rebuild`, by name.
 
@@ -310,6 +311,14 @@ class layerwise(Context):
             if len(self._awaited) < len(self.optimizers):  # The loop has called step(), so this starts another one.
                 self._awaited.clear()
             self._pick_up_model_changes()
+            self._clear_added_parameters()
+
+    def _clear_added_parameters(self) -> None:
+        """Drop the gradients that parameters have accumulated before ``add_param_group``. A loop need not clear any."""
+        for optimizer in self.optimizers if self._returned else ():
+            for parameter in self._returned.intersection(get_parameters(optimizer)):
+                parameter.grad = None
+                self._returned.remove(parameter)
 
     def _pick_up_model_changes(self) -> None:
         if mismatch := self._bindings.find_mismatch():
@@ -464,6 +473,7 @@ class layerwise(Context):
                 continue
             if self._can_return_grads():
                 parameter.grad = grad
+                self._returned.add(parameter)
             else:
                 self._checks.discarded.add(parameter)
 

@@ -6,9 +6,9 @@ Each process is one rank, and trains its own replica.
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from types import TracebackType
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from torch import nn
@@ -179,12 +179,13 @@ class layup:
         self._until_exit = ExitStack()
 
         self._context: StepContext | BackwardContext
+        check_update = partial(_check_update, self._epochs)  # A method would keep this object alive.
         layout = {}
         if choose("update", update, ("layer", "block", "step")) == "step":
-            self._context = StepContext(model, self._group, self._state, optimizer, layers, **options)
+            self._context = StepContext(model, self._group, self._state, check_update, optimizer, layers, **options)
         else:
             options |= {"optimizer": optimizer, "layers": layers, "update": update}
-            self._context = BackwardContext(model, self._group, self._state, **options)
+            self._context = BackwardContext(model, self._group, self._state, check_update, **options)
             names = get_weight_names(model)
             order = [[names[parameter] for parameter in parameters] for *_, parameters in trainable(model, layers)]
             layout = {"set of trainable layers": sorted(map(sorted, order)), WEIGHT_ORDER: order}
@@ -260,17 +261,12 @@ class layup:
 
         if not self._epochs:  # Otherwise it is not yet known where the previous call ends.
             batches.check_start()
-            self._until_exit.enter_context(patch.object(self._context, "before_update", self._before_update))
             if self.ranks > 1:
                 observe_ddp(torch.compiler.disable(self._reject_collectives), self._until_exit)
         check = AccumulationCheck(self._model, batches.accumulation)
         epoch = Epoch(batches, check, lambda: self.steps, on_step, bar)
         self._epochs.append(epoch)
         return epoch.iterate(before_start=lambda: self._finish_epochs_before(epoch))
-
-    def _before_update(self, update: Update) -> None:
-        for epoch in self._epochs[:1]:
-            epoch.before_update(update)
 
     def _finish_epochs_before(self, epoch: Epoch) -> None:
         if count := self._epochs.index(epoch):
@@ -362,6 +358,11 @@ class layup:
         """
         self._context.load_state_dict(state)
         self._group.seek(self.steps)
+
+
+def _check_update(epochs: list[Epoch], update: Update) -> None:
+    if epochs:
+        epochs[0].before_update(update)
 
 
 def _reject_sharded_model(model: nn.Module) -> None:

@@ -1,12 +1,14 @@
 """The ``DataLoader`` and the samplers inside the object that a loop passes to `minilayup.layup.enumerate`."""
 
+import copy
 import inspect
-from collections.abc import Callable, Iterable, Iterator
+import os
+from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import contextmanager
 from itertools import takewhile
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import (
     DataLoader,
     Dataset,
@@ -27,7 +29,9 @@ class LoaderParts:
 
     Attributes:
         loader: The outermost object.
-        length: Its length, or None.
+        length: Its length, or else that of its ``DataLoader``, or else None.
+        sources: Objects of which some stay the same if a loop creates the wrappers again for each context.
+        kind: A value that is equal for such wrappers.
         data_loader: The ``DataLoader`` if there is exactly one, or else None.
         sampler: The sampler from which that ``DataLoader`` gets its batches, or None.
         samplers: The samplers of each ``DataLoader``, with those that are nested in them.
@@ -36,10 +40,12 @@ class LoaderParts:
 
     def __init__(self, loader: Iterable[Any]) -> None:
         self.loader = loader
-        self.length = get_length(loader)
         parts = _list_nested(loader, Iterable, is_leaf=_is_data_loader)
         data_loaders = list(filter(_is_data_loader, parts))
         self.data_loader: Any = data_loaders[0] if len(data_loaders) == 1 else None
+        self.length = get_length(loader if isinstance(loader, Sized) else self.data_loader)
+        self.sources = data_loaders or parts
+        self.kind = (type(loader), *map(id, data_loaders))
         self.sampler: Any = None if self.data_loader is None else self.data_loader._index_sampler
         self.samplers = [sampler for each in data_loaders for sampler in _list_samplers(each)]
         streams = [each.dataset for each in data_loaders if isinstance(each.dataset, IterableDataset)]
@@ -95,10 +101,13 @@ class _SamplerProxy:
     """An object that behaves like a sampler, whose epoch a loader may set, except that it yields other batches."""
 
     def __init__(self, sampler: Any, iterate: Callable[[], Iterator[Any]]) -> None:
-        vars(self).update(_sampler=sampler, _iterate=iterate)
+        vars(self).update(_sampler=sampler, _iterate=iterate, _process=os.getpid())
 
     def __iter__(self) -> Any:
-        return self._iterate()
+        return self._iterate() if os.getpid() == self._process else iter(self._sampler)  # A wrapper may fork.
+
+    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+        return copy.copy, (self._sampler,)
 
     def __len__(self) -> int:
         return len(self._sampler)
@@ -141,7 +150,7 @@ def _list_nested(outer: Any, kinds: Any, is_leaf: Callable[[Any], bool]) -> list
 
     def is_part(value: Any) -> bool:
         has_variables = hasattr(value, "__dict__") or inspect.isgenerator(value)
-        return has_variables and isinstance(value, kinds) and not isinstance(value, Tensor)
+        return has_variables and isinstance(value, kinds) and not isinstance(value, (Tensor, nn.Module))
 
     found = [outer]
     seen = {id(outer)}

@@ -229,12 +229,17 @@ class LoopChecks:
                     self._repeated.add(parameter)
                 self._unstepped[parameter] = self._total_passes
             return
-        if any(inner in self.optimizers for inner in get_inner_optimizers(optimizer)):
-            return
         stepped = self.parameters.intersection(get_parameters(optimizer))
+        if any(inner in self.optimizers for inner in get_inner_optimizers(optimizer)):
+            return self._report(
+                "optimizer",
+                f"The loop steps a {type(optimizer).__name__} around one of the context's optimizers, but backward() "
+                "has already made the update. If it changes or reads gradients, use lu.layup with update='step'.",
+            )
         if stepped and self._total_passes:
             trained = {parameter for each in self.optimizers for parameter in get_parameters(each)}
-            if not self.optimizers or stepped & (trained | self.discarded):
+            taken = stepped & (trained | self.discarded) if self.optimizers else stepped
+            if taken and not any(parameter.grad is not None and parameter.grad.any() for parameter in taken):
                 raise ArgumentError(
                     f"The loop steps its own {type(optimizer).__name__}, which has no effect, because the context has "
                     "already applied or freed its gradients. Pass all of the model's optimizers to the context, as in "

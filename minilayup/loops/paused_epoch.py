@@ -1,7 +1,9 @@
 """An unfinished epoch of `minilayup.layup.enumerate`, which a later call with the same loader can continue."""
 
+import gc
 import os
 import threading
+from collections import ChainMap
 from collections.abc import Iterator
 from dataclasses import dataclass
 from types import NoneType
@@ -21,15 +23,15 @@ class PausedEpoch:
 
     Attributes:
         position: The ``start`` that continues the epoch.
-        epochs: The results of `LoaderParts.get_epochs` before and after the latest part. A sampler may advance its own.
-        kind: The type of the loader's outermost wrapper, which a loop may create again for each context.
+        epochs: The results of `LoaderParts.get_epochs` during the latest call. A sampler may advance its own.
+        kind: The loader's `LoaderParts.kind`.
         shards: The batches of each rank, if the ranks share them.
         items: This rank's remaining ``(index, batch)`` pairs, if they do not.
     """
 
     position: int
-    epochs: tuple[list[int], list[int]]
-    kind: type
+    epochs: list[list[int]]
+    kind: object
     shards: dict[int, BatchList] | None
     items: Iterator[tuple[int, Any]] | None
 
@@ -39,22 +41,30 @@ class PausedEpoch:
 
 def get_paused(parts: LoaderParts, start: int) -> PausedEpoch | None:
     """Return the loader's paused epoch, if that continues at ``start`` and no ``set_epoch`` has selected another."""
-    paused: PausedEpoch | None = _get_attributes(parts).get(ATTRIBUTE)
+    paused: PausedEpoch | None = ChainMap(*_list_attributes(parts)).get(ATTRIBUTE)
     if paused is None or not 0 < start == paused.position or parts.get_epochs() not in paused.epochs:
         return None
-    return paused if paused.items is None or paused.kind is type(parts.loader) else None
+    return paused if paused.items is None or paused.kind == parts.kind else None
 
 
 def set_paused(parts: LoaderParts, paused: PausedEpoch | None) -> None:
     """Replace or remove the loader's paused epoch."""
-    _get_attributes(parts).pop(ATTRIBUTE, None)
-    if paused is not None:
-        _get_attributes(parts)[ATTRIBUTE] = paused
-        _ALL.add(paused)
+    for attributes in _list_attributes(parts):
+        if paused is None:
+            attributes.pop(ATTRIBUTE, None)
+        else:
+            attributes[ATTRIBUTE] = paused
+            _ALL.add(paused)
 
 
-def _get_attributes(parts: LoaderParts) -> dict[str, Any]:
-    return getattr(parts.loader if parts.data_loader is None else parts.data_loader, "__dict__", {})
+def free_abandoned_epochs() -> None:
+    """Stop the workers of loaders that nothing but their own paused iterator refers to."""
+    if any(paused.items for paused in _ALL):
+        gc.collect()
+
+
+def _list_attributes(parts: LoaderParts) -> list[dict[str, Any]]:
+    return [getattr(source, "__dict__", {}) for source in parts.sources]
 
 
 def _free_iterators() -> None:

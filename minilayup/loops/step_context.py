@@ -36,6 +36,7 @@ class StepContext(Context):
         model: The model, which the loop trains itself.
         group: The connections to the other ranks.
         state: The exchange of the optimizers' state.
+        before_update: Function that receives each optimizer's parameters and gradients before its step.
         optimizer: The optimizers that the loop steps, which may be of any kind.
         layers: How parameters are grouped into layers.
         **options: Options of the other modes, which are rejected.
@@ -44,7 +45,14 @@ class StepContext(Context):
     rule: TorchOptimizers
 
     def __init__(
-        self, model: nn.Module, group: PeerGroup, state: StateGossip, optimizer: Any, layers: Any, **options: Any
+        self,
+        model: nn.Module,
+        group: PeerGroup,
+        state: StateGossip,
+        before_update: Callable[[Update], None],
+        optimizer: Any,
+        layers: Any,
+        **options: Any,
     ) -> None:
         for name in options:
             raise ArgumentError(
@@ -55,6 +63,7 @@ class StepContext(Context):
         super().__init__(model, _wrap_optimizers(model, optimizer))
         self._group = group
         self._state = state
+        self._before_update = before_update
         self._layers = layers
         self._has_resumed = False
 
@@ -69,12 +78,11 @@ class StepContext(Context):
 
     def _start(self, until: ExitStack) -> None:
         self._parameters = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
-        self._mode = StepMode(self._model, self.optimizers, self._group, self._state, self._on_update, self._count_step)
+        self._mode = StepMode(
+            self._model, self.optimizers, self._group, self._state, self._before_update, self._count_step
+        )
         until.callback(delattr, self, "_mode")  # It has the copies of the weights, and the loop may keep the context.
         self._mode.start(self._layers, until)
-
-    def _on_update(self, update: Update) -> None:
-        self.before_update(update)
 
     def _count_step(self) -> int | None:
         """Count a step, and return its peer."""

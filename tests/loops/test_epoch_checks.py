@@ -117,6 +117,16 @@ def test_prefetcher_around_the_result_is_rejected_with_on_step(wrap):
         train(make_twins()[0], partial(accumulate, 1), wrap, on_step=lambda: None)
 
 
+def test_loop_that_skips_its_first_batch_may_step_after_its_last():
+    model, _ = make_twins()
+    optimizer = optim.SGD(model.parameters())
+    with lu.layup(model, optimizer) as context:
+        for index, _ in context.enumerate(BATCHES, on_step=lambda: None):
+            skip_batches(model, optimizer, index)
+        optimizer.step()
+    assert context.steps == 9
+
+
 def test_whole_loop_may_run_in_another_thread():
     model, _ = make_twins()
     optimizer = optim.SGD(model.parameters())

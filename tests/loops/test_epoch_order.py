@@ -1,7 +1,7 @@
 """With any sampler, wrapper and number of contexts, ``context.enumerate`` has the batches of a plain loop."""
 
 import copy
-import gc
+import multiprocessing
 import os
 import random
 import subprocess
@@ -330,7 +330,10 @@ class Resumable(DataLoader):
 
 class ResumableSampler(DistributedSampler):
     def __iter__(self):
-        return islice(super().__iter__(), 16, None)
+        return islice(super().__iter__(), self.skip, None)
+
+    def load_state_dict(self, state):
+        self.skip = state
 
 
 def collect(loader, straggler=None, until=None, **options):
@@ -359,6 +362,56 @@ def test_wrapper_that_changes_the_number_of_shared_batches_is_rejected(wrap):
     assert lu.launch(run_changed_count, 3, wrap) == [None] * 3
 
 
+def test_generator_is_checked_against_the_length_of_its_loader():
+    with pytest.raises(lu.ArgumentError, match="need an exact len"):
+        collect(log_every(Dropping(load_shard(range(20)))), stop=10)
+
+
+class Caching(Ahead):
+    cache = None
+
+    def __iter__(self):
+        if self.cache is not None:
+            yield from self.cache
+            return
+        self.cache = []
+        for batch in self.loader:
+            self.cache.append(batch)
+            yield batch
+
+
+class Forking(Ahead):
+    def __iter__(self):
+        reader, writer = multiprocessing.Pipe()
+        process = multiprocessing.get_context("fork").Process(target=lambda: writer.send(list(self.loader)))
+        process.start()
+        batches = reader.recv()
+        process.join()
+        return iter(batches)
+
+
+def run_unusual_wrappers(straggler):
+    """Return the numbers of batches from a wrapper that holds a module, after checking two that cannot share."""
+    warnings.filterwarnings("ignore", "Gossip skipped|Each rank trains on its own|.*fork")
+    loader = load_shard(range(40 * get_shard()[0]))
+    assert collect(Forking(loader), straggler) == list(enumerate(loader))
+    augmenting = Ahead(loader)
+    augmenting.transform = nn.Sequential(nn.Identity())
+    count = len(collect(augmenting, straggler))
+
+    caching = Caching(loader)
+    collect(caching, straggler)
+    with pytest.raises(lu.ArgumentError, match="once per epoch"):
+        collect(caching)
+    return count
+
+
+@pytest.mark.slow
+def test_wrappers_that_fork_hold_a_module_or_cache_their_batches():
+    fast, slow = lu.launch(run_unusual_wrappers, 2, 1)
+    assert slow < fast == 40 - slow
+
+
 @pytest.mark.parametrize("wrap", [Dropping, Adding])
 def test_such_a_wrapper_works_on_a_ranks_own_batches_unless_the_loop_relies_on_its_length(wrap):
     loader = wrap(load_shard(range(20)))
@@ -385,7 +438,12 @@ def run_resumable(straggler):
         assert collect(resumed, straggler, start=8) == plain[8:]
     assert collect(make(8), straggler) == list(enumerate(make(8)))
 
-    for resumed in (make(4), Ahead(make(8)), load(data, ResumableSampler(data, *get_shard()))):
+    sampler = ResumableSampler(data, *get_shard())
+    sampler.load_state_dict(16)
+    if get_shard()[0] > 1:  # Only then is the sampler listed, which changes the position that it saves.
+        with pytest.raises(lu.ArgumentError, match="has restored a position"):
+            collect(load(data, sampler))
+    for resumed in (make(4), Ahead(make(8)), load(data, sampler)):
         with pytest.raises(lu.ArgumentError, match="start="), lu.layup(*make_parts()) as context:
             next(context.enumerate(resumed, start=8))
     return True
@@ -479,12 +537,37 @@ def test_start_is_rejected_for_an_order_that_is_certainly_another(kind):
         collect(Ahead(copy.deepcopy(loader)), start=4)
 
 
-def test_paused_epoch_is_freed_with_its_loader():
+def test_epoch_continues_if_the_loop_seeds_a_lazy_sampler_again():
+    generator = torch.Generator()
+    loader = load(range(1000), RandomSampler(range(1000), True, 200, generator))
+    seen = []
+    for start in range(0, 100, 20):
+        generator.manual_seed(0)
+        seen += collect(loader, start=start, stop=start + 20)
+    generator.manual_seed(0)
+    assert seen == list(enumerate(loader))
+
+
+def test_epoch_continues_through_new_wrappers_around_any_iterable():
+    stream = Stream(range(1, 21))
+    seen = [item for start in (0, 10) for _, item in collect(Ahead(stream), start=start, stop=start + 10)]
+    assert sorted(seen) == list(range(1, 21))
+
+
+def test_set_epoch_takes_effect_between_two_calls_in_one_context():
+    loader = load_shard(range(20))
+    with lu.layup(*make_parts()) as context:
+        list(context.enumerate(loader, stop=5))
+        loader.sampler.set_epoch(1)
+        assert list(context.enumerate(loader, start=5)) == list(enumerate(loader))[5:]
+
+
+def test_paused_epoch_of_an_abandoned_loader_is_freed_when_another_begins():
     loader = load_shard(range(20))
     collect(Threaded(loader), stop=4)
     reference = weakref.ref(loader)
     del loader
-    gc.collect()
+    collect([1])
     assert reference() is None
 
 

@@ -192,6 +192,38 @@ def test_update_that_waits_for_the_first_step_takes_the_hyperparameters_of_that_
         train_with_two(model, waiting, between_steps=halve(1, "lr"))
 
 
+def test_parameters_that_join_the_optimizer_start_without_their_earlier_gradients():
+    def run(model, port, clear):
+        optimizer = optim.SGD(model[4].parameters(), lr=0.1)
+        with port(model, optimizer):
+            for index, batch in enumerate(make_batches(4)):
+                if index == 2:
+                    optimizer.add_param_group({"params": model[0].parameters()})
+                compute_loss(model, *batch).backward()
+                optimizer.step()
+                clear()
+
+    model, reference = make_twins()
+    run(model, lu.layerwise, lambda: None)
+    run(reference, stay_plain, reference.zero_grad)
+    assert_same_weights(model, reference)
+
+
+def test_wrapper_around_the_contexts_optimizer_is_reported():
+    class Wrapper(optim.Optimizer):
+        def __init__(self, inner):
+            super().__init__(inner.param_groups, {})
+            self.inner = inner
+
+        def step(self):
+            self.inner.step()
+
+    model = make_mlp()
+    wrapper = Wrapper(optim.SGD(model.parameters()))
+    with lu.layerwise(model, wrapper.inner), pytest.warns(UserWarning, match="Wrapper around one"):
+        train(model, make_batches(1), optimizer=wrapper)
+
+
 def compile_step(step):
     torch.compiler.reset()
     return torch.compile(step, backend="eager")
