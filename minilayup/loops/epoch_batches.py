@@ -17,11 +17,12 @@ from ..errors import ArgumentError, positive_int, warn
 from .batch_list import BatchList
 from .epoch_claims import Claim, claim_batches, duplicate_claims
 from .loader_parts import LoaderParts, get_length
-from .paused_epoch import PausedEpoch, free_abandoned_epochs, get_paused, set_paused
+from .paused_epoch import PausedEpoch, get_paused, set_paused
 lazy from .peer_group import PeerGroup
 
 Items = Iterator[tuple[int, Any]]  # Batches with their indices.
 
+UNLIMITED = sys.maxsize  # The length of a loader that has none, and the default of stop=.
 NOT_SHARED = (
     "Each rank trains on its own batches, so the ranks wait for a straggler at the end of the context. To share them, "
     "the ranks need datasets of equal lengths, a sampler that has a length and declares its rank, as a "
@@ -53,7 +54,7 @@ class EpochBatches:
         self._group = group
         self._parts = LoaderParts(loader)
         self._name = type(loader).__name__
-        self._length = sys.maxsize if self._parts.length is None else self._parts.length
+        self._length = UNLIMITED if self._parts.length is None else self._parts.length
         self.accumulation = positive_int("accumulation", accumulation)
         self.start = positive_int("start", start, at_least=0)
         if self.start > self._length or (self.start % self.accumulation and self.start != self._length):
@@ -61,7 +62,7 @@ class EpochBatches:
                 f"start={start} does not begin a step of {accumulation} batches within the epoch. "
                 "Pass the context.position that you have saved."
             )
-        self._stop = sys.maxsize
+        self._stop = UNLIMITED
         if stop is not None:
             stop = positive_int("stop", stop, at_least=0)
             self._stop = stop + -stop % self.accumulation  # Rounded up to the end of a step.
@@ -81,7 +82,7 @@ class EpochBatches:
         self._lock = threading.Lock()  # A wrapper may run the sampler's replacement in a thread.
 
     def __len__(self) -> int:
-        if self._parts.length is None:
+        if self._length == UNLIMITED:
             raise TypeError(f"This {self._name} has no length.")
         return self.end - self.start
 
@@ -133,18 +134,17 @@ class EpochBatches:
             items = chain([self._latest], items)  # The loop has left before this batch's step.
         has_more = items is not None or any(len(shard) > (position or 0) for shard in (self._shards or {}).values())
         if position is not None and has_more:
-            set_paused(self._parts, PausedEpoch(position, self._epochs, self._parts.kind, self._shards, items))
+            set_paused(self._parts, PausedEpoch(self._parts, position, self._epochs, self._shards, items))
         self._items = None
         self._latest = None
         self._paused = None
+        del self._parts  # A wrapper's iterator refers to this object, and that cycle would keep its workers running.
 
     # Starting the loader
 
     def _start_loader(self) -> Items:
         """Begin a pass of the loader. Its sampler is listed when it asks for a batch, because it may set the epoch."""
         parts = self._parts
-        if self._paused is None:
-            free_abandoned_epochs()
         is_listed = self._is_shard or (parts.can_list and self._relies_on_length)
         with parts.replace_sampler(self._replace_batches) if is_listed else nullcontext():
             batches = iter(parts.loader)
@@ -223,11 +223,11 @@ class EpochBatches:
         options = {
             "accumulation=": self.accumulation,
             "start=": self.start,
-            "stop=": None if self._stop == sys.maxsize else self._stop,
+            "stop=": None if self._stop == UNLIMITED else self._stop,
             "whether the loader is a range": isinstance(self._parts.loader, range),
             "whether they continue a shared epoch": bool(self._paused and self._paused.shards),
         }
-        reports = self._group.gather("begin an epoch", {**options, "length": self._parts.length, "offer": offer})
+        reports = self._group.gather("begin an epoch", {**options, "length": self._length, "offer": offer})
         for name in options:
             if len(set(values := [report[name] for report in reports.values()])) > 1:
                 raise ArgumentError(
@@ -256,9 +256,8 @@ class EpochBatches:
                 )
             shards = self._paused.shards
         elif can_share and own is not None:
-            shards = {rank: own.decode_peer(*each["batches"]) for rank, each in offers.items()} | {
-                self._group.rank: own
-            }
+            shards = {rank: own.decode_peer(*each["batches"]) for rank, each in offers.items()}
+            shards[self._group.rank] = own  # This frees the copy.
         else:
             return
 
@@ -309,17 +308,17 @@ class EpochBatches:
             if end == self._stop != self._length:  # After its last batch, a loader must be allowed to finish.
                 return
         self._raise_sampler_error()
-        self._check_length(end, self._parts.length)
+        self._check_length(end, self._length)
         self._items = None
         self.end = end
 
     @property
     def _relies_on_length(self) -> bool:
         """Whether the loop has probably derived its options from ``len(loader)``, as the guide's loop does."""
-        return self._stop != sys.maxsize or (self.start > 0 and self._paused is None)
+        return self._stop != UNLIMITED or (self.start > 0 and self._paused is None)
 
-    def _check_length(self, batches: int, length: int | None) -> None:
-        if length is None or batches == length:
+    def _check_length(self, batches: int, length: int) -> None:
+        if length in (batches, UNLIMITED):
             return
         comparison = "more" if batches > length else "fewer"
         if self._is_bypassed:  # It may be replaying the batches that this rank has claimed in an earlier epoch.

@@ -240,7 +240,8 @@ class layup:
             accumulation: Batches per step of DDP. A rank gets these with consecutive indices. Fewer batches at the end
                 of the epoch count as a step if the loop steps an optimizer after them.
             start: The first index, such as a saved `position`. If the previous call with this loader ended there, its
-                epoch continues in the same order. A rank that trains on its own batches continues that call's iterator.
+                epoch continues in the same order. A rank that trains on its own batches continues that call's iterator,
+                whose workers therefore keep running.
             stop: The index before which all ranks stop, if that is before the end of the epoch. It is rounded up to the
                 end of a step.
 

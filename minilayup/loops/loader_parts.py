@@ -30,7 +30,7 @@ class LoaderParts:
     Attributes:
         loader: The outermost object.
         length: Its length, or else that of its ``DataLoader``, or else None.
-        sources: Objects of which some stay the same if a loop creates the wrappers again for each context.
+        sources: The parts that allow weak references. Some stay the same if a loop creates the wrappers again.
         kind: A value that is equal for such wrappers.
         data_loader: The ``DataLoader`` if there is exactly one, or else None.
         sampler: The sampler from which that ``DataLoader`` gets its batches, or None.
@@ -44,7 +44,7 @@ class LoaderParts:
         data_loaders = list(filter(_is_data_loader, parts))
         self.data_loader: Any = data_loaders[0] if len(data_loaders) == 1 else None
         self.length = get_length(loader if isinstance(loader, Sized) else self.data_loader)
-        self.sources = data_loaders or parts
+        self.sources = [part for part in data_loaders or parts if type(part).__weakrefoffset__]
         self.kind = (type(loader), *map(id, data_loaders))
         self.sampler: Any = None if self.data_loader is None else self.data_loader._index_sampler
         self.samplers = [sampler for each in data_loaders for sampler in _list_samplers(each)]

@@ -1,78 +1,83 @@
 """An unfinished epoch of `minilayup.layup.enumerate`, which a later call with the same loader can continue."""
 
-import gc
 import os
 import threading
-from collections import ChainMap
+import weakref
+from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import dataclass
-from types import NoneType
 from typing import Any
-from weakref import WeakSet
 
+from ..errors import ArgumentError
 from .batch_list import BatchList
 from .loader_parts import LoaderParts
 
-# An attribute of the loader. An iterator refers to its loader, so a weak dictionary would keep both alive.
-ATTRIBUTE = "_paused_epoch"
+# An iterator keeps its loader and its worker processes alive, and a loop may create a loader for each epoch.
+MAX_ITERATORS = 2
 
 
-@dataclass(eq=False)
 class PausedEpoch:
     """The rest of an epoch, which is either ``shards`` or ``items``.
 
-    Attributes:
+    Args:
+        parts: The loader.
         position: The ``start`` that continues the epoch.
         epochs: The results of `LoaderParts.get_epochs` during the latest call. A sampler may advance its own.
-        kind: The loader's `LoaderParts.kind`.
         shards: The batches of each rank, if the ranks share them.
         items: This rank's remaining ``(index, batch)`` pairs, if they do not.
     """
 
-    position: int
-    epochs: list[list[int]]
-    kind: object
-    shards: dict[int, BatchList] | None
-    items: Iterator[tuple[int, Any]] | None
+    def __init__(
+        self,
+        parts: LoaderParts,
+        position: int,
+        epochs: list[list[int]],
+        shards: dict[int, BatchList] | None,
+        items: Iterator[tuple[int, Any]] | None,
+    ) -> None:
+        self.shards = shards
+        self.items = items
+        self._position = position
+        self._epochs = epochs
+        self._kind = parts.kind
+        self._sources = list(map(weakref.ref, parts.sources))
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return NoneType, ()  # A copy of the loader has no epoch to continue.
+    @property
+    def has_loader(self) -> bool:
+        """Whether the loader still exists."""
+        return any(reference() is not None for reference in self._sources)
+
+    def belongs_to(self, parts: LoaderParts) -> bool:
+        """Return whether this is an epoch of a loader, whose wrappers may be new."""
+        return any(reference() is source for reference in self._sources for source in parts.sources)
+
+    def continues_at(self, parts: LoaderParts, start: int) -> bool:
+        """Return whether a call asks for the rest of this epoch, and ``set_epoch`` has not selected another one."""
+        is_same_loader = self.belongs_to(parts) and (self.shards is not None or self._kind == parts.kind)
+        return is_same_loader and 0 < start == self._position and parts.get_epochs() in self._epochs
 
 
 def get_paused(parts: LoaderParts, start: int) -> PausedEpoch | None:
-    """Return the loader's paused epoch, if that continues at ``start`` and no ``set_epoch`` has selected another."""
-    paused: PausedEpoch | None = ChainMap(*_list_attributes(parts)).get(ATTRIBUTE)
-    if paused is None or not 0 < start == paused.position or parts.get_epochs() not in paused.epochs:
-        return None
-    return paused if paused.items is None or paused.kind == parts.kind else None
+    """Return the loader's paused epoch if it continues at ``start``, or else None."""
+    paused = next((each for each in _PAUSED[os.getpid()] if each.continues_at(parts, start)), None)
+    if paused is not None and paused.shards is None and paused.items is None:
+        raise ArgumentError(
+            f"start={start} cannot continue this epoch, because only {MAX_ITERATORS} loaders whose batches are not "
+            "shared can be paused at a time. Pass range(steps), and keep the loaders' iterators yourself."
+        )
+    return paused
 
 
 def set_paused(parts: LoaderParts, paused: PausedEpoch | None) -> None:
     """Replace or remove the loader's paused epoch."""
-    for attributes in _list_attributes(parts):
-        if paused is None:
-            attributes.pop(ATTRIBUTE, None)
-        else:
-            attributes[ATTRIBUTE] = paused
-            _ALL.add(paused)
+    epochs = _PAUSED[os.getpid()]
+    epochs[:] = [each for each in epochs if each.has_loader and not each.belongs_to(parts)]
+    if paused is not None and paused.has_loader:
+        epochs.append(paused)
+    for oldest in [each for each in epochs if each.items is not None][:-MAX_ITERATORS]:
+        oldest.items = None
 
 
-def free_abandoned_epochs() -> None:
-    """Stop the workers of loaders that nothing but their own paused iterator refers to."""
-    if any(paused.items for paused in _ALL):
-        gc.collect()
-
-
-def _list_attributes(parts: LoaderParts) -> list[dict[str, Any]]:
-    return [getattr(source, "__dict__", {}) for source in parts.sources]
-
-
-def _free_iterators() -> None:
-    for paused in list(_ALL):
-        paused.items = None
-
-
-_ALL: WeakSet[PausedEpoch] = WeakSet()
+# By process, because a forked one must not stop its parent's workers.
+_PAUSED: defaultdict[int, list[PausedEpoch]] = defaultdict(list)
 # Python waits for a prefetching thread before it runs the functions of atexit, and only freeing the iterator stops it.
-threading._register_atexit(_free_iterators)  # type: ignore[attr-defined]
-os.register_at_fork(after_in_child=_ALL.clear)  # A forked process must not stop its parent's workers.
+threading._register_atexit(lambda: _PAUSED[os.getpid()].clear())  # type: ignore[attr-defined]

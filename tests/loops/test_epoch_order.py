@@ -30,6 +30,7 @@ from torch.utils.data import (
 )
 
 import minilayup as lu
+from minilayup.loops.paused_epoch import MAX_ITERATORS
 from tests.loops.common import assert_same_weights
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore:Gossip skipped")
@@ -562,13 +563,30 @@ def test_set_epoch_takes_effect_between_two_calls_in_one_context():
         assert list(context.enumerate(loader, start=5)) == list(enumerate(loader))[5:]
 
 
-def test_paused_epoch_of_an_abandoned_loader_is_freed_when_another_begins():
-    loader = load_shard(range(20))
-    collect(Threaded(loader), stop=4)
-    reference = weakref.ref(loader)
+def test_epoch_whose_iterator_was_freed_is_not_continued_in_another_order():
+    loaders = [Stream(range(20)) for _ in range(MAX_ITERATORS + 1)]
+    first_parts = [collect(loader, stop=10) for loader in loaders]
+    with pytest.raises(lu.ArgumentError, match="paused at a time"):
+        collect(loaders[0], start=10)
+    assert sorted(item for _, item in first_parts[1] + collect(loaders[1], start=10)) == list(range(20))
+
+
+def count_abandoned_loaders():
+    """Leave the epochs of five wrapped loaders, and return how many of them are still alive."""
+    warnings.filterwarnings("ignore", "Gossip skipped")
+    references = []
+    for _ in range(5):
+        loader = load_shard(range(40))
+        references.append(weakref.ref(loader))
+        collect(log_every(loader), until=0)
     del loader
-    collect([1])
-    assert reference() is None
+    return sum(reference() is not None for reference in references)
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_abandoned_loaders_do_not_pile_up(ranks):
+    counts = lu.launch(count_abandoned_loaders, ranks) if ranks > 1 else [count_abandoned_loaders()]
+    assert counts == ([MAX_ITERATORS] if ranks == 1 else [0, 0])
 
 
 @pytest.mark.slow
