@@ -295,7 +295,7 @@ def test_ranks_have_the_batches_indices_and_rates_of_plain_loops(ranks, straggle
 
 class Dropping(Ahead):
     def __iter__(self):
-        return (batch for number, batch in enumerate(self.loader) if number != 1)
+        return islice(self.loader, 1, None)
 
 
 class Adding(Ahead):
@@ -354,7 +354,7 @@ def collect(loader, straggler=None, until=None, **options):
 def run_changed_count(wrap):
     warnings.filterwarnings("ignore", "Gossip skipped")
     with pytest.raises(lu.ArgumentError, match="items than its sampler had batches"):
-        collect(wrap(load_shard(range(120))), stop=12)
+        collect(wrap(load_shard(range(120))), stop=6)  # No rank can get len(loader) batches, which would be right.
 
 
 @pytest.mark.slow
