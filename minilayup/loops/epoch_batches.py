@@ -91,7 +91,10 @@ class EpochBatches:
         if not 0 < self.start < self.end or self._parts.has_position or get_paused(self._parts, self.start):
             return
         if isinstance(self._parts.loader, Iterator) and self._parts.data_loader is None:
-            raise ArgumentError(f"start={self.start} needs a loader that can restart, not a {self._name}.")
+            raise ArgumentError(
+                f"start={self.start} needs a loader that can restart, but this {self._name} holds no DataLoader, so "
+                "its position is unknown. Pass the list or loader that it iterates."
+            )
         self._check_order()
 
     def load(self, before_batch: Callable[[int], None]) -> Items:

@@ -214,7 +214,9 @@ def draw_case(seed):
     loader = [*SHARED, *OWN][seed % (len(SHARED) + len(OWN))]
     samples = get_shard()[0] * rng.randint(40, 60) + rng.randint(0, 2)
     first_step = 0 if loader in UNSEEDED else rng.choice([0, 0, 1, 3])
-    return Case(loader, rng.choice([*WRAPPERS]), samples, rng.randint(1, 4), rng.choice([7, 13, 99]), first_step)
+    # A generator without a DataLoader does not accept start=.
+    wrapper = rng.choice([name for name in WRAPPERS if loader != "list" or name not in ("generator", "nested")])
+    return Case(loader, wrapper, samples, rng.randint(1, 4), rng.choice([7, 13, 99]), first_step)
 
 
 def begin_epoch(loader, epoch):
