@@ -68,9 +68,8 @@ class Epoch:
         self._finish_steps_before(self._batches.end)
         self._advance(self.trained_position)
         self._reached = self._batches.end
-        if (
-            self._check.looks_ahead
-        ):  # A prefetcher still holds the last batch, unlike a loop that has skipped the first.
+        # A prefetcher still holds the last batch, unlike a loop that has skipped the first.
+        if self._check.looks_ahead:
             self._check.observe_backward()
         if self._bar is not None:
             self._bar.close()

@@ -18,7 +18,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-# The attributes with which the samplers of PyTorch, timm, Accelerate and Detectron2 declare their shard.
+# The attributes with which samplers declare their shard. Accelerate's have the last name of each list.
 RANK_NAMES = ("rank", "_rank", "global_rank", "process_index")
 WORLD_SIZE_NAMES = ("num_replicas", "_num_replicas", "world_size", "_world_size", "num_processes")
 RANDOM_ORDERS = (RandomSampler.__iter__, SubsetRandomSampler.__iter__, WeightedRandomSampler.__iter__)

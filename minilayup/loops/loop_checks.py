@@ -124,13 +124,13 @@ class LoopChecks:
     def on_step(self, optimizer: Optimizer, has_assignments: bool) -> None:
         """Check that the loop has changed nothing between the context's update and its own ``optimizer.step()``."""
         for group, used in zip(optimizer.param_groups, self._settings.pop(optimizer, [])):
-            changed = [name for name, value in _read_settings(optimizer, group).items() if value != used[name]]
-            if changed and not self._unstepped.keys().isdisjoint(group["params"]):
-                raise ArgumentError(
-                    f"The loop has changed {changed[0]} from {used[changed[0]]} to {group[changed[0]]} before "
-                    "optimizer.step(), but the context has already made that update. "
-                    f"Set {changed[0]} before backward(), or use lu.layup with update='step'."
-                )
+            for name, value in _read_settings(optimizer, group).items():
+                if value != used[name] and not self._unstepped.keys().isdisjoint(group["params"]):
+                    raise ArgumentError(
+                        f"The loop has changed {name} from {used[name]} to {group[name]} before optimizer.step(), but "
+                        f"the context has already made that update. Set {name} before backward(), or use lu.layup "
+                        "with update='step'."
+                    )
         if self._passes == self.micro_batches and has_assignments:
             self._report(
                 "weights",
@@ -229,13 +229,13 @@ class LoopChecks:
                     self._repeated.add(parameter)
                 self._unstepped[parameter] = self._total_passes
             return
-        stepped = self.parameters.intersection(get_parameters(optimizer))
         if any(inner in self.optimizers for inner in get_inner_optimizers(optimizer)):
             return self._report(
                 "optimizer",
                 f"The loop steps a {type(optimizer).__name__} around one of the context's optimizers, but backward() "
                 "has already made the update. If it changes or reads gradients, use lu.layup with update='step'.",
             )
+        stepped = self.parameters.intersection(get_parameters(optimizer))
         if stepped and self._total_passes:
             trained = {parameter for each in self.optimizers for parameter in get_parameters(each)}
             taken = stepped & (trained | self.discarded) if self.optimizers else stepped
@@ -308,7 +308,9 @@ def _read_settings(optimizer: Optimizer, group: dict[str, Any]) -> dict[str, Any
     def read(value: Any) -> Any:
         if isinstance(value, (tuple, list)):
             return list(map(read, value))
-        return value.tolist() if isinstance(value, Tensor) else value if isinstance(value, Real) else None
+        if isinstance(value, Tensor):
+            return value.tolist()
+        return value if isinstance(value, Real) else None
 
     return {name: read(group.get(name)) for name in ("lr", *optimizer.defaults)}
 
