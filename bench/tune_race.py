@@ -23,8 +23,8 @@ from typing import Any
 import minilayup as lu
 from minilayup.display.json_output import machine_info, round_floats
 from minilayup.experiments.compare import trial
-from minilayup.experiments.findings import SLOWDOWN
 from minilayup.experiments.race import preview, runner
+from minilayup.experiments.race.verdict import SLOWDOWN
 from minilayup.experiments.trials import Outcome, Trial
 from minilayup.experiments.tuning import Position, Search, run_searches
 

@@ -1,32 +1,17 @@
-"""The ``minilayup`` command-line interface. Most commands are implemented in `minilayup.commands`."""
+"""The ``minilayup`` command-line interface. The commands are implemented in `minilayup.commands`."""
 
 from typing import Annotated
 
 import typer
 
 from ._version import __version__
-from .commands.common import plain_errors
+from .commands.bench import bench
 from .commands.compare import compare, exchanges
 from .commands.course import export, grade, numbers, site
 from .commands.gpu_doctor.command import doctor
 from .commands.lab import lab
 from .commands.race import race
 from .commands.train import resume, train
-lazy from .experiments.benchmarks.suite import as_json, main_table, run_all
-
-
-def bench(
-    only: Annotated[str | None, typer.Option(help="Run only the benchmarks whose name contains this text.")] = None,
-    pairs: Annotated[int, typer.Option(help="Number of times to time each benchmark and its reference.")] = 15,
-    json: Annotated[bool, typer.Option("--json", help="Print the results as JSON instead of a table.")] = False,
-) -> None:
-    """Run the performance benchmarks.
-
-    Each workload is timed alternately with a reference workload, and the result is their ratio.
-    """
-    with plain_errors():
-        results = run_all(pairs=pairs, only=only or "")
-        typer.echo(as_json(results) if json else main_table(results))
 
 
 def _show_version(is_requested: bool) -> None:

@@ -17,7 +17,7 @@ from store import RESULTS, round_floats, write
 from minilayup.course.figures.claims import METRICS, Claim, measure
 from minilayup.course.figures.verdict import interval, verdict
 from minilayup.display.json_output import machine_info
-from minilayup.experiments.baselines import SAMPLES, TARGET
+from minilayup.experiments.paper.baselines import SAMPLES, TARGET
 
 CLAIMS = {  # (method under test, baseline, claimed speedup)
     "layup_sync": ("LayUp", "SyncSGD", 1.32),

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 import typer
 
 from ..errors import ArgumentError, warn
-from ..experiments import baselines
 from ..experiments.compare import compare as compare_methods
+from ..experiments.paper import baselines
 from ..experiments.paper.exchange_rules import compare_exchanges, serialize_sweep
 from ..experiments.paper.workloads import WORKLOADS
 from ..methods import BY_NAME

@@ -23,7 +23,6 @@ lazy from ..course.grading.report import write_results, write_tables
 lazy from ..course.grading.results import ClassResults, finalize_results
 lazy from ..course.grading.roster import load_roster
 lazy from ..course.grading.runner import grade_download
-lazy from ..course.grading.sandbox import Limits
 lazy from ..course.grading.settings import Settings
 lazy from ..course.grading.summary import (
     describe_matches,
@@ -32,6 +31,7 @@ lazy from ..course.grading.summary import (
     describe_wrong_maximum,
 )
 lazy from ..course.grading.text import to_printable
+lazy from ..course.grading.workspace import Limits
 lazy from ..course.lesson import LESSONS
 lazy from ..course.origin import URL_PLACEHOLDER, Origin
 lazy from ..course.site import build

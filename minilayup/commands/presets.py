@@ -10,9 +10,8 @@ import typer
 
 from ..display.json_output import format_json
 from ..errors import ArgumentError, DataError, choose, positive_int
-from ..experiments import baselines
 from ..experiments.comparison import Comparison
-from ..experiments.paper import regimes, report, scaling
+from ..experiments.paper import baselines, regimes, report, scaling
 from ..experiments.paper.protocol import Protocol, Study
 from ..experiments.paper.rows import PROTOCOL, make_simulated_rows
 from ..experiments.paper.workloads import WORKLOADS, make_workload_rows

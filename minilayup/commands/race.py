@@ -6,10 +6,10 @@ from typing import Annotated, Any
 
 import typer
 
-from ..experiments.findings import RULE, STRAGGLER_NOTE, TABLE_NOTE, format_headline, judge_race
 from ..experiments.race import preview, runner
 from ..experiments.race.cpu_headroom import check_cpu_headroom
 from ..experiments.race.replay import encode_race
+from ..experiments.race.verdict import RULE, STRAGGLER_NOTE, TABLE_NOTE, format_headline, judge_race
 from ..experiments.sweep import Sweep
 from .common import (
     ENGINE_HELP,

@@ -39,8 +39,8 @@ class NoLock(nullcontext[None]):
 class Observer:
     """Callbacks around the forward and backward passes of a `View`. This base class does nothing.
 
-    The subclasses in `minilayup.trainer.results.observers` advance virtual time, slow down stragglers, record the trace
-    and check the loss.
+    Its subclasses in `minilayup.trainer` advance virtual time, slow down stragglers, record the trace and check the
+    loss.
     """
 
     def on_view_created(self, view: View) -> Callable[[int], None] | None:

@@ -21,10 +21,9 @@ import minilayup as lu
 from minilayup import tasks
 from minilayup.cli import app
 from minilayup.errors import ArgumentError
-from minilayup.experiments import baselines
-from minilayup.experiments.findings import judge_race, label_method
-from minilayup.experiments.paper import exchange_rules
+from minilayup.experiments.paper import baselines, exchange_rules
 from minilayup.experiments.race import preview, report, runner
+from minilayup.experiments.race.verdict import judge_race, label_method
 from minilayup.methods import BY_NAME
 from tests.experiments.helpers import race_with_times
 from tests.experiments.tiny_task import make_tiny_task

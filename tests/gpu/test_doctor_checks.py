@@ -14,8 +14,8 @@ from minilayup.commands.gpu_doctor import communication, isolation
 from minilayup.commands.gpu_doctor.agreement import check_resume
 from minilayup.commands.gpu_doctor.checks import list_checks
 from minilayup.commands.gpu_doctor.outcome import WrongResult
-from minilayup.experiments.findings import Standings
 from minilayup.experiments.race.report import curves
+from minilayup.experiments.race.verdict import Standings
 
 CHECKS = {check.name: check for check in list_checks()}
 

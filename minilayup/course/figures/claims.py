@@ -4,7 +4,7 @@
 >>> claim = register.write(Claim("LayUp", "SyncSGD", times=1.32, condition="IID, one 4x slower", seeds=range(8, 13)))
 >>> print(register.judge(claim))
 
-Runs use the virtual clock and the methods, conditions and learning rates of `minilayup.experiments.baselines`.
+Runs use the virtual clock and the methods, conditions and learning rates of `minilayup.experiments.paper.baselines`.
 """
 
 import math
@@ -18,9 +18,9 @@ from matplotlib.ticker import MaxNLocator, NullLocator
 
 from ...display.plotting import COLORS
 from ...errors import ArgumentError, choose, number
-from ...experiments import baselines
 from ...experiments.compare import trial
 from ...experiments.comparison import Comparison
+from ...experiments.paper import baselines
 from ...methods import Method
 from ...rules import SGD
 from ...trainer.checks.preflight import check_seeds

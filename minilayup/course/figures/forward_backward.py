@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ...experiments.measure import shares
 from ...runtime.scheduling.clocks import VirtualClock
 from ...runtime.scheduling.threads import Program
-from ...trainer.results.observers import draw_jitter, make_jitter_rng
+from ...trainer.engines.virtual_observer import draw_jitter, make_jitter_rng
 
 LAYERS = 4  # Layers of the CNN, which a forward pass reads in order.
 JITTER = 0.1  # Sigma of the log-normal factor on the duration of each pass.

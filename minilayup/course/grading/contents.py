@@ -11,8 +11,8 @@ from .files import check_size, list_files, unpack
 from .labels import CANVAS, parse_label
 from .notebook import MAX_NOTEBOOK_BYTES, Notebook, TooLarge, Unreadable, read_notebook
 from .records import NO_SUBMISSION_NOTE
-from .sandbox import copy_files
 from .submissions import Submission
+from .workspace import copy_files
 
 MAX_ARCHIVE_DEPTH = 2  # A zip archive can contain itself.
 CANVAS_REUPLOAD = re.compile(r"-\d+(?=\.\w+$)")  # Canvas renames a second upload of helper.py to helper-1.py.

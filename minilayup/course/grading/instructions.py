@@ -2,7 +2,7 @@
 
 from ..origin import Origin
 from .notebook import MAX_NOTEBOOK_BYTES
-from .sandbox import DEFAULT_LIMITS
+from .workspace import DEFAULT_LIMITS
 
 CPU_TORCH_INDEX = "https://download.pytorch.org/whl/cpu"  # PyTorch builds without the 5 GB of CUDA libraries.
 

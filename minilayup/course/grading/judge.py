@@ -23,7 +23,7 @@ from ..notebook import HARDWARE_PREFIX, WIDGET_ID, code_cells, first_line
 from .editions import find_exercises, is_mentioned
 from .kernel import Kernel, KernelDied, start_kernel
 from .records import list_graded_exercises
-from .sandbox import DEFAULT_LIMITS, Limits, Sandbox, copy_files, create_sandbox
+from .workspace import DEFAULT_LIMITS, Limits, Workspace, copy_files, create_workspace
 
 MAX_TEXT_LENGTH = 2_000  # Characters of a note or of a verdict's field, which can quote any amount of output.
 MAX_VERDICT_BYTES = 10**8
@@ -128,14 +128,14 @@ class _NotebookRunner:
         skipped: list[str] = []
         while True:  # Each restart drops a step.
             with (
-                create_sandbox(self.limits.is_confined) as sandbox,
-                start_kernel(sandbox, self.limits.memory) as kernel,
+                create_workspace(self.limits.is_confined) as workspace,
+                start_kernel(workspace, self.limits.memory) as kernel,
             ):
-                self._set_up(kernel, sandbox)
+                self._set_up(kernel, workspace)
                 notes: list[str] = []
                 try:
                     for code in steps:
-                        if error := self._run_step(kernel, sandbox, code):
+                        if error := self._run_step(kernel, workspace, code):
                             notes += self._report(code, "failed:", error)
                     break
                 except KernelDied as reason:
@@ -147,10 +147,10 @@ class _NotebookRunner:
         missing = [id for id in attempted if id in graded and not self.verdicts[id].passed]
         return Judgment(dict(self.verdicts), [note[:MAX_TEXT_LENGTH] for note in skipped + notes], missing)
 
-    def _set_up(self, kernel: Kernel, sandbox: Sandbox) -> None:
+    def _set_up(self, kernel: Kernel, workspace: Workspace) -> None:
         """Install the answer collector, run the lesson's setup cell and add the student's files."""
         # The semicolon keeps IPython from storing the collector in the student's namespace.
-        install = f"{IN_KERNEL}.AnswerCollector({self.lesson!r}, {str(sandbox.folder)!r}, {self.numbers!r});"
+        install = f"{IN_KERNEL}.AnswerCollector({self.lesson!r}, {str(workspace.folder)!r}, {self.numbers!r});"
         try:
             error = kernel.run(install, self.course_seconds) or kernel.run(self.setup, self.course_seconds)
         except KernelDied as reason:
@@ -158,9 +158,9 @@ class _NotebookRunner:
         if error:
             raise SetupFailed(f"the setup of lesson {self.lesson} failed: {error}")
         if self.source_folder is not None:  # Only now, so that a submitted torch.py cannot break the setup.
-            copy_files(self.source_folder, sandbox.work)
+            copy_files(self.source_folder, workspace.work)
 
-    def _run_step(self, kernel: Kernel, sandbox: Sandbox, code: str) -> str:
+    def _run_step(self, kernel: Kernel, workspace: Workspace, code: str) -> str:
         """Run a cell or a check, collect the verdicts that it has written, and return its error."""
         if code in self.checks and self.verdicts[self.checks[code]].passed:
             return ""
@@ -170,7 +170,7 @@ class _NotebookRunner:
             if self.stop.is_set():  # Canceling kills the kernel, which must not count against the student.
                 raise Stopped
             for id, verdict in self.verdicts.items():
-                file = sandbox.folder / f"{id}.json"
+                file = workspace.folder / f"{id}.json"
                 if not verdict.passed and file.exists():
                     self.verdicts[id] = _read_verdict(file)
 

@@ -16,7 +16,7 @@ from nbclient import NotebookClient
 from nbclient.exceptions import DeadKernelError
 from traitlets.config import Config
 
-from .sandbox import TAG_VARIABLE, Sandbox, iter_processes, kill_processes
+from .workspace import TAG_VARIABLE, Workspace, iter_processes, kill_processes
 
 GRACE_SECONDS = 5.0  # Time for an interrupted cell to stop before its kernel is killed.
 POLL_SECONDS = 0.25
@@ -32,11 +32,11 @@ class KernelDied(Exception):
 
 
 class Kernel:
-    """A Jupyter kernel in a sandbox, whose processes may use ``memory`` gigabytes."""
+    """A Jupyter kernel in a workspace, whose processes may use ``memory`` gigabytes."""
 
-    def __init__(self, client: NotebookClient, sandbox: Sandbox, memory: float) -> None:
+    def __init__(self, client: NotebookClient, workspace: Workspace, memory: float) -> None:
         self._client = client
-        self._tag = sandbox.environment[TAG_VARIABLE]
+        self._tag = workspace.environment[TAG_VARIABLE]
         self._memory = memory
         self._failure = ""  # The reason why the kernel process has exited.
 
@@ -95,10 +95,10 @@ class Kernel:
 
 
 @contextmanager
-def start_kernel(sandbox: Sandbox, memory: float) -> Iterator[Kernel]:
-    """Start a kernel of this interpreter in the sandbox's working directory and shut it down on exit."""
+def start_kernel(workspace: Workspace, memory: float) -> Iterator[Kernel]:
+    """Start a kernel of this interpreter in the workspace's working directory and shut it down on exit."""
     # IPC avoids port conflicts between kernels that start at the same time.
-    path = str(sandbox.folder / "kernel")
+    path = str(workspace.folder / "kernel")
     config = Config({"KernelManager": {"transport": "ipc", "ip": path, "connection_file": f"{path}.json"}})
     client = NotebookClient(
         nbformat.v4.new_notebook(),
@@ -116,11 +116,11 @@ def start_kernel(sandbox: Sandbox, memory: float) -> Iterator[Kernel]:
     manager.kernel_spec_manager = KernelSpecManager(kernel_dirs=[])
     spec = manager.kernel_spec
     assert spec is not None
-    spec.argv = [*sandbox.prefix, sys.executable, *spec.argv[1:]]
-    if sandbox.prefix:
+    spec.argv = [*workspace.prefix, sys.executable, *spec.argv[1:]]
+    if workspace.prefix:
         spec.interrupt_mode = "message"  # A signal would end bubblewrap instead.
 
     # With the grader's streams, a submission could write to the terminal, or read a log of the other grades.
     silent = subprocess.DEVNULL
-    with client.setup_kernel(cwd=str(sandbox.work), env=sandbox.environment, stdout=silent, stderr=silent):
-        yield Kernel(client, sandbox, memory)
+    with client.setup_kernel(cwd=str(workspace.work), env=workspace.environment, stdout=silent, stderr=silent):
+        yield Kernel(client, workspace, memory)

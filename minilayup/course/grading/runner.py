@@ -20,10 +20,10 @@ from .migration import iter_legacy_digests
 from .notebook import Notebook
 from .parameters import select_parameters
 from .records import GradedNotebook, StudentRecord
-from .sandbox import create_sandbox, get_tag_prefix, kill_processes
 from .settings import Settings
 from .submissions import Submission
 from .text import to_printable
+from .workspace import create_workspace, get_tag_prefix, kill_processes
 
 MAX_SETUP_FAILURES = 3  # After this many in a row for a lesson, its other notebooks are left for the next run.
 JOB_BYTES = 1.5e9  # The memory for one notebook. Lesson 02 needs 1.15 GB.
@@ -55,8 +55,8 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
     history = _History(book)
     jobs = _plan_jobs(download, history, settings)
     if jobs and settings.limits.is_confined:
-        with create_sandbox(is_confined=True) as sandbox:
-            check_confinement(sandbox.prefix, sandbox.environment)
+        with create_workspace(is_confined=True) as workspace:
+            check_confinement(workspace.prefix, workspace.environment)
 
     grader = _Grader(settings)
     records = []

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from ...errors import ArgumentError, number, positive_int
 from ..lesson import Numbers
 from .parameters import derive_parameters, select_parameters
-from .sandbox import DEFAULT_LIMITS, Limits
+from .workspace import DEFAULT_LIMITS, Limits
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,8 @@ from ...runtime.scheduling.threads import Clock, Program
 from ...tasks import Task, classification_loss, language_model_loss
 from ...trainer.config.plan import Plan
 from ...trainer.engines.assembly import Assembly
-from ...trainer.results.observers import RealObserver, VirtualObserver
+from ...trainer.engines.virtual_observer import VirtualObserver
+from ...trainer.results.observers import RealObserver
 from ...trainer.results.result import Result
 from ...trainer.train import train
 

@@ -1,1 +1,1 @@
-"""The presets "paper" and "scale": a verdict on each published claim, and where each method is fastest."""
+"""The presets "paper", "scale" and "baselines": the published claims, and where each method is fastest."""

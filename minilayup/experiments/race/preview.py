@@ -14,11 +14,11 @@ from ...task import Task
 from ...tasks import fashion_mnist
 from ..compare import record_outcome, trial
 from ..comparison import Comparison
-from ..findings import CONDITION_LABELS, SLOWDOWN, Standings, format_headline, judge_race
 from ..sweep import Sweep
 from ..trials import Trial, run_all
 from .runner import RATES
 from .tuned import read_tuned
+from .verdict import CONDITION_LABELS, SLOWDOWN, Standings, format_headline, judge_race
 
 WORKERS = 4
 MODEL = "small-mlp"

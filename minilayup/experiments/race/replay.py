@@ -7,9 +7,9 @@ import numpy as np
 from ...display.json_output import replace_non_finite
 from ...trainer.results.result import Result
 from ..comparison import Comparison
-from ..findings import label_method
 from ..measure import batch_intervals
 from ..sweep import Sweep
+from .verdict import label_method
 
 
 def encode_race(race: Sweep) -> dict[str, Any]:

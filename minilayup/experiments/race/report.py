@@ -16,8 +16,8 @@ from ...display.table import Table
 from ...runtime.scheduling.trace import Event
 from ...trainer.results.result import Result
 from ..comparison import COLUMN_LEGEND, Comparison
-from ..findings import RULE, STRAGGLER_NOTE, TABLE_NOTE, Standings, judge_race
 from ..sweep import Sweep
+from .verdict import RULE, STRAGGLER_NOTE, TABLE_NOTE, Standings, judge_race
 
 WIDTH = 10.4  # Inches, for two panels side by side.
 PANEL_WIDTH = 4.0  # Inches. On a page of 390 pixels, the labels of such a plot are still 12 pixels high.

@@ -28,12 +28,12 @@ from ...trainer.results.result import MissingModel
 from ...trainer.train import ENGINES
 from ..compare import record_outcome, trial
 from ..comparison import Comparison, format_count, format_times
-from ..findings import SLOWDOWN, label_method
 from ..offload import release_state
 from ..options import check_trial, show_warnings_once
 from ..sweep import Sweep
 from ..trials import Outcome, Trial
 from .tuned import read_tuned
+from .verdict import SLOWDOWN, label_method
 
 TARGET = 0.80
 SEEDS = 11

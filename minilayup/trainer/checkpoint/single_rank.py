@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import DataError, warn
-from .doubt import read_existing, write_with_doubt
 from .file import check_writable, write
 from .frozen import omit_frozen_weights, write_frozen_weights
+from .overwrite import read_existing, write_with_doubt
 
 
 def write_single_rank(path: str | Path, state: dict[str, Any]) -> Path:

@@ -24,9 +24,9 @@ from ...runtime.run import Run
 from ...weights.copying import address, has_same_values, hash_tensors
 from ...weights.memory import is_compatible
 from ...weights.replica import get_frozen_parameters
-from .doubt import get_attempts
 from .file import sanitize
 from .frozen import flatten, name_frozen_parameters, read_frozen_weights
+from .overwrite import get_attempts
 
 
 def describe_model(

@@ -20,12 +20,12 @@ from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..checkpoint.file import random_state, set_random_state
 from ..checks.custom_state import describe_uncounted_threads, is_builtin
 from ..config.plan import Plan
-from ..results import crowded
 from ..results.drift import DriftMeter
 from ..results.evaluate import Evaluator
-from ..results.observers import VirtualObserver, make_jitter_rng
+from . import crowded
 from .assembly import Assembly
 from .segments import Segment
+from .virtual_observer import VirtualObserver, make_jitter_rng
 
 
 @dataclass(frozen=True)

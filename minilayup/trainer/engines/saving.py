@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from ...errors import DIVERGENCE_ADVICE, ArgumentError, DataError, Diverged, WorkerLost, warn
-from ..checkpoint.doubt import describe_split, get_attempts, is_continuation, read_existing, write_with_doubt
 from ..checkpoint.file import FileVersion, check_writable, get_file_version
 from ..checkpoint.group import Group
+from ..checkpoint.overwrite import describe_split, get_attempts, is_continuation, read_existing, write_with_doubt
 from ..checks.divergence import Health
 from ..results.evaluate import Evaluator
 

@@ -16,7 +16,7 @@ from ...display.json_output import replace_non_finite, write_json
 from ...errors import ArgumentError, choose, positive_int, warn
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.scheduling.trace import Trace
-from ..checkpoint.doubt import describe_split, read_existing, write_with_doubt
+from ..checkpoint.overwrite import describe_split, read_existing, write_with_doubt
 from ..checkpoint.single_rank import write_single_rank
 from .score import is_target_met
 

@@ -15,7 +15,7 @@ import pytest
 from minilayup.course.bundled import shipped_notebooks
 from minilayup.course.grading import confinement, runner
 from minilayup.course.grading.judge import judge
-from minilayup.course.grading.sandbox import Limits, create_sandbox, get_tag_prefix, iter_processes
+from minilayup.course.grading.workspace import Limits, create_workspace, get_tag_prefix, iter_processes
 from tests.course.grading.test_judge import list_passed
 
 PROBE = """
@@ -93,9 +93,9 @@ def test_private_files_next_to_the_interpreter_are_hidden(tmp_path, monkeypatch)
     monkeypatch.setattr(sys, "executable", str(tmp_path / "bin/python"))
     for name in ("class.csv", "home/bin/grade.sh", "bin/activate", "lib/visible"):
         (tmp_path / name).write_text(f"content of {name}\n")
-    with create_sandbox(is_confined=True) as sandbox:
-        subprocess.run([*sandbox.prefix, sys.executable, "-c", "import ctypes"], check=True)
-        command = [*sandbox.prefix, "grep", "--recursive", "--no-filename", "content of", tmp_path]
+    with create_workspace(is_confined=True) as workspace:
+        subprocess.run([*workspace.prefix, sys.executable, "-c", "import ctypes"], check=True)
+        command = [*workspace.prefix, "grep", "--recursive", "--no-filename", "content of", tmp_path]
         lines = subprocess.run(command, capture_output=True, text=True).stdout.splitlines()
     assert set(lines) == {"content of lib/visible"}
 

@@ -8,7 +8,7 @@ from minilayup.course.bundled import notebook, shipped_notebooks
 from minilayup.course.grading.hints import anonymize_hint
 from minilayup.course.grading.judge import SetupFailed, judge
 from minilayup.course.grading.records import MISMATCH_NOTE
-from minilayup.course.grading.sandbox import Limits
+from minilayup.course.grading.workspace import Limits
 from minilayup.course.lesson import LESSONS
 from minilayup.course.notebook import source
 

@@ -7,7 +7,7 @@ import psutil
 import pytest
 
 from minilayup.course.grading.judge import judge
-from minilayup.course.grading.sandbox import Limits
+from minilayup.course.grading.workspace import Limits
 from tests.course.grading.harness import Course, make_notebook
 from tests.course.grading.test_judge import list_passed, read_solutions
 

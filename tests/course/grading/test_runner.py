@@ -13,8 +13,8 @@ import pytest
 from minilayup.course.grading.download import match_download
 from minilayup.course.grading.gradebook import Gradebook
 from minilayup.course.grading.runner import grade_download
-from minilayup.course.grading.sandbox import Limits
 from minilayup.course.grading.settings import Settings
+from minilayup.course.grading.workspace import Limits
 
 
 def write_notebook(path, texts):

@@ -10,9 +10,9 @@ import node
 import pytest
 
 import minilayup as lu
-from minilayup.experiments.findings import label_method
 from minilayup.experiments.race import preview
 from minilayup.experiments.race.replay import encode_race
+from minilayup.experiments.race.verdict import label_method
 
 
 @pytest.fixture(scope="module")

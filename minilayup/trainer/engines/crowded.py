@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from ...runtime.view import View
 from ...weights.memory import find_function, trim_heap
 from ...weights.replica import trainable
-from .observers import VirtualObserver
+from .virtual_observer import VirtualObserver
 
 MIN_THREADS = 128  # With fewer threads, the saving is not worth an extra hook.
 TRIM_EVERY = 32  # Passes.

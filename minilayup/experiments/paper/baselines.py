@@ -14,16 +14,16 @@ from typing import Any
 import torch
 lazy from matplotlib.figure import Figure
 
-from ..display.json_output import format_json, machine_info, round_floats
-from ..host.process_state import preserve_torch_state
-from ..methods import BY_NAME, PDASGD, SGD, BackupSGD, Hogwild, LayUp, Method, SyncSGD
-from ..rules import SGD as SGDRule
-from ..tasks import fashion_mnist
-from .compare import best_rate
-from .comparison import COLUMN_LEGEND, Comparison, write_csv
-from .sweep import Sweep, sweep
-lazy from ..display import plotting
-lazy from ..display.plotting import draw_curve
+from ...display.json_output import format_json, machine_info, round_floats
+from ...host.process_state import preserve_torch_state
+from ...methods import BY_NAME, PDASGD, SGD, BackupSGD, Hogwild, LayUp, Method, SyncSGD
+from ...rules import SGD as SGDRule
+from ...tasks import fashion_mnist
+from ..compare import best_rate
+from ..comparison import COLUMN_LEGEND, Comparison, write_csv
+from ..sweep import Sweep, sweep
+lazy from ...display import plotting
+lazy from ...display.plotting import draw_curve
 
 WORKERS = 4
 BATCH = 32

@@ -19,8 +19,8 @@ import psutil
 from .confinement import confine
 from .files import list_files
 
-TAG_VARIABLE = "MINILAYUP_GRADES"  # The environment variable that identifies a sandbox's processes.
-MAX_TMPDIR_BYTES = 50  # Kernels and ranks create Unix sockets in the sandbox, whose paths are limited to 104 bytes.
+TAG_VARIABLE = "MINILAYUP_GRADES"  # The environment variable that identifies a workspace's processes.
+MAX_TMPDIR_BYTES = 50  # Kernels and ranks create Unix sockets in the workspace, whose paths are limited to 104 bytes.
 
 
 @dataclass(frozen=True)
@@ -42,14 +42,14 @@ DEFAULT_LIMITS = Limits()
 
 
 @dataclass(frozen=True)
-class Sandbox:
+class Workspace:
     """The temporary folders and environment variables for grading one notebook.
 
     Attributes:
         folder: The root folder, which also holds the grader's files.
         work: The notebook's working directory, with copies of the files submitted with it.
         environment: The kernel's environment. It redirects the home folder, temporary files and pip into ``folder``.
-        prefix: The start of a command that runs in the sandbox. It is empty if the sandbox is not confined.
+        prefix: The start of a command that runs in the workspace. It is empty if the workspace is not confined.
     """
 
     folder: Path
@@ -59,11 +59,11 @@ class Sandbox:
 
 
 def iter_processes(tag: str) -> Iterator[psutil.Process]:
-    """Yield all processes started in a sandbox, including those that moved to a new session. Some may repeat.
+    """Yield all processes started in a workspace, including those that moved to a new session. Some may repeat.
 
     Args:
-        tag: A sandbox's value of the environment variable ``MINILAYUP_GRADES``, or a prefix of it.
-            `get_tag_prefix` selects all sandboxes of this process.
+        tag: A workspace's value of the environment variable ``MINILAYUP_GRADES``, or a prefix of it.
+            `get_tag_prefix` selects all workspaces of this process.
     """
     for process in psutil.process_iter():
         with suppress(psutil.Error):
@@ -79,13 +79,13 @@ def kill_processes(tag: str) -> None:
 
 
 def get_tag_prefix() -> str:
-    """Return the prefix of the ``MINILAYUP_GRADES`` environment value in every `Sandbox` of this process."""
+    """Return the prefix of the ``MINILAYUP_GRADES`` environment value in every `Workspace` of this process."""
     return f"{os.getpid()}-"
 
 
 @contextmanager
-def create_sandbox(is_confined: bool) -> Iterator[Sandbox]:
-    """Create a `Sandbox`. On exit, kill its processes and delete its files."""
+def create_workspace(is_confined: bool) -> Iterator[Workspace]:
+    """Create a `Workspace`. On exit, kill its processes and delete its files."""
     parent = os.path.realpath(tempfile.gettempdir())  # Jupyter passes the kernel a path without links.
     if len(os.fsencode(parent)) > MAX_TMPDIR_BYTES:
         parent = os.path.realpath("/tmp")
@@ -117,7 +117,7 @@ def create_sandbox(is_confined: bool) -> Iterator[Sandbox]:
             "OMP_NUM_THREADS": "1",  # Several notebooks run in parallel.
         }
         try:
-            yield Sandbox(folder, work, environment, confine(folder, temporary) if is_confined else [])
+            yield Workspace(folder, work, environment, confine(folder, temporary) if is_confined else [])
         finally:
             kill_processes(environment[TAG_VARIABLE])
 

@@ -19,9 +19,9 @@ from typer.testing import CliRunner
 import minilayup as lu
 from minilayup.cli import app
 from minilayup.errors import DataError
-from minilayup.trainer.checkpoint import doubt, file
-from minilayup.trainer.checkpoint.doubt import write_with_doubt
+from minilayup.trainer.checkpoint import file, overwrite
 from minilayup.trainer.checkpoint.file import read, write
+from minilayup.trainer.checkpoint.overwrite import write_with_doubt
 from tests.trainer.checkpoint.test_frozen import find_frozen_file, start_script
 
 posix = pytest.mark.skipif(os.name != "posix", reason="needs POSIX permissions")
@@ -218,7 +218,7 @@ def test_simultaneous_writers_keep_each_others_file(path, monkeypatch):
             may_continue.wait()
         replace(source, target)
 
-    monkeypatch.setattr(doubt, "warn", messages.append)
+    monkeypatch.setattr(overwrite, "warn", messages.append)
     monkeypatch.setattr(file, "_lock", lock)
     monkeypatch.setattr(os, "replace", replace)
     with pool:

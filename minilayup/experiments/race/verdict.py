@@ -8,10 +8,10 @@ import math
 from dataclasses import replace
 from statistics import geometric_mean
 
-from ..display.table import Table
-from .comparison import average_waiting, format_throughput, format_times
-from .significance import SIGNIFICANCE_LEVEL, PairedTest
-from .sweep import Sweep
+from ...display.table import Table
+from ..comparison import average_waiting, format_throughput, format_times
+from ..significance import SIGNIFICANCE_LEVEL, PairedTest
+from ..sweep import Sweep
 
 SLOWDOWN = 4.0  # The straggler of a race, its last worker, computes this many times slower.
 CONDITION_LABELS = {"equal": "No straggler", "slowed": "One straggler"}

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.trainer.results import crowded
+from minilayup.trainer.engines import crowded
 from tests.experiments.tiny_task import make_tiny_task
 
 MODELS = {

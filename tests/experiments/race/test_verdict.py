@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 import minilayup as lu
-from minilayup.experiments.findings import Standings, judge_race
 from minilayup.experiments.race import preview, runner
+from minilayup.experiments.race.verdict import Standings, judge_race
 from tests.experiments.helpers import race_with_times, runs_with_scores, runs_with_times
 
 FAST, SLOW = [4.0, 4.1, 4.2], [8.0, 8.3, 8.4]
