@@ -1,12 +1,10 @@
 """A check that applies to every test of the core."""
 
-import threading
-
 import pytest
+from core_cases import forbid_leaked_threads
 
 
 @pytest.fixture(autouse=True)
 def no_thread_outlives_train():
-    before = set(threading.enumerate())
-    yield
-    assert [thread for thread in set(threading.enumerate()) - before if "_run_thread" in thread.name] == []
+    with forbid_leaked_threads():
+        yield

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 from common import run_isolated
-from core_cases import METHODS, every_method, loss, make_batches, make_model
+from core_cases import METHODS, every_method, forbid_leaked_threads, loss, make_batches, make_model
 
 from minilayup import core
 from minilayup.core.threads import Deadlock, Queue, ThreadGroup
@@ -122,3 +122,25 @@ def interrupt_every_method():
 def test_ctrl_c_ends_every_thread_before_train_returns():
     process = run_isolated(interrupt_every_method)
     assert process.returncode == 0, process.stderr
+
+
+def test_check_for_leaked_threads_fails_if_train_does_not_wait(monkeypatch):
+    release, threads = threading.Event(), []
+
+    def method(run):
+        run.replica()
+        return [release.wait]
+
+    def start_without_waiting(group, functions):
+        threads.extend(threading.Thread(target=group._run_thread, args=(function,)) for function in functions)
+        group._start_together(threads)
+
+    monkeypatch.setattr(core.threads.ThreadGroup, "run", start_without_waiting)
+    try:
+        with pytest.raises(AssertionError, match="still running"), forbid_leaked_threads():
+            with pytest.raises(ValueError, match="No batch was trained"):
+                core.train(make_model(), loss, make_batches(), method)
+    finally:
+        release.set()
+        for thread in threads:
+            thread.join()

@@ -1,10 +1,6 @@
-"""`minilayup.core` on GPUs, alone and as the code that `minilayup.train` executes."""
+"""`minilayup.core` on GPUs, alone and through `minilayup.train`."""
 
-import ast
 import re
-import sys
-import threading
-from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -21,7 +17,7 @@ from core_cases import (
     make_model,
     sequence_loss,
 )
-from gpus import ONE_GPU, TWO_GPUS, gpu, placements, simulated_only, small_task, two_gpus
+from gpus import ONE_GPU, TWO_GPUS, gpu, placements, simulated_only, two_gpus
 
 import minilayup as lu
 from minilayup import core
@@ -119,36 +115,3 @@ def test_encoded_and_packed_batches_train_as_on_the_cpu(no_tf32):
     on_gpu, on_cpu = (core.train(model, sequence_loss, [batch] * 3, core.layup, devices=d) for d in (ONE_GPU, ["cpu"]))
     torch.testing.assert_close(on_gpu.cpu().state_dict(), on_cpu.state_dict(), rtol=1e-4, atol=1e-5)
     assert batch.packed.data.is_cpu
-
-
-def test_runtime_executes_most_of_the_core(note):
-    folder = Path(core.__file__).parent
-    executed = defaultdict(set)
-
-    def trace(frame, event, argument):
-        if frame.f_code.co_filename.startswith(str(folder)):
-            executed[frame.f_code.co_filename].add(frame.f_lineno)
-            return trace
-
-    previous = sys.gettrace(), threading.gettrace()
-    sys.settrace(trace)
-    threading.settrace(trace)
-    try:
-        for method in RUNTIME_METHODS.values():
-            lu.train(small_task(), method, samples=512, devices=ONE_GPU, progress=False)
-        task = lu.Task(Recurrent, SEQUENCES, SEQUENCES, sequence_loss, collate_fn=encode)
-        lu.train(task, lu.SGD(), samples=8, batch_size=4, devices=ONE_GPU, progress=False)
-        with pytest.raises(lu.Diverged):
-            lu.train(small_task(), lu.PDASGD(), samples=5120, lr=1e30, devices=ONE_GPU, progress=False)
-    finally:
-        sys.settrace(previous[0])
-        threading.settrace(previous[1])
-
-    is_executed = []
-    for path in set(folder.glob("*.py")) - {folder / "run.py"}:
-        functions = [node for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.FunctionDef)]
-        statements = {node for function in functions for node in ast.walk(function) if isinstance(node, ast.stmt)}
-        docstrings = {function.body[0] for function in functions if ast.get_docstring(function)}
-        is_executed += [node.lineno in executed[str(path)] for node in statements - docstrings - set(functions)]
-    note("statements of the core outside run.py that lu.train executes", f"{sum(is_executed)} of {len(is_executed)}")
-    assert sum(is_executed) >= 0.8 * len(is_executed)

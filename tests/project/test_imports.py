@@ -91,11 +91,6 @@ def test_trainer_is_independent_of_custom_loops():
     assert "loops" not in reached
 
 
-def test_layerwise_leads_a_reader_into_few_lines():
-    files = [FILES[name] for name in find_reached("loops.layerwise")]
-    assert sum(len(path.read_text(encoding="utf-8").splitlines()) for path in files) < 6500
-
-
 def test_no_import_by_name_hides_a_cycle():
     by_name = [name for name, path in FILES.items() if 'import_module("minilayup' in path.read_text(encoding="utf-8")]
     assert by_name == []

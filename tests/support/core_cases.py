@@ -1,6 +1,8 @@
 """Tiny models, data and a fixed schedule for testing `minilayup.core`."""
 
+import threading
 from collections import UserDict
+from contextlib import contextmanager
 from functools import partial
 
 import pytest
@@ -52,6 +54,15 @@ def loss(model, batch):
 
 def assert_equal_weights(actual, expected):
     torch.testing.assert_close(actual.state_dict(), expected.state_dict(), rtol=0, atol=0)
+
+
+@contextmanager
+def forbid_leaked_threads():
+    """Fail if any thread that starts inside the context is still alive at its end."""
+    before = set(threading.enumerate())
+    yield
+    leaked = set(threading.enumerate()) - before
+    assert not leaked, f"These threads are still running: {leaked}"
 
 
 SEQUENCES = list(make_data(1)[0].split([3, 6, 2, 5]))
