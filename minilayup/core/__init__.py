@@ -22,6 +22,8 @@ Read the files in this order:
 5. ``all_reduce`` and ``gossip``: synchronous and asynchronous communication.
 6. ``gpu`` and ``batches``: the CUDA streams that let all of this overlap, and moving data to a GPU.
 
+You can skip the other files, which deal with wrong arguments and unusual models.
+
 This folder can be copied into another project. `minilayup.train` calls the same method functions with a larger ``run``.
 Short methods such as ``_allocate`` and ``_create_stream`` are separate only so that its subclasses can override them.
 """

@@ -10,9 +10,10 @@ To add a method, write such a function and pass it to `train`. Compute with ``vi
 from functools import partial
 
 from .all_reduce import Bucket
+from .checks import check_argument
 from .hooks import Grads
 from .replica import Layer
-from .run import Run, check_argument
+from .run import Run
 from .threads import ThreadFunction
 from .view import View
 

@@ -3,23 +3,20 @@
 import copy
 import itertools
 import random
-import sys
 import threading
-import warnings
-import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
-from . import gossip, gpu
+from . import checks, gossip, gpu
 from .all_reduce import AllReduce
 from .batches import to_device
+from .checks import check_argument
+from .guarded_view import GuardedGPUView, GuardedView, Guards
 from .hooks import Grads
 from .replica import Layer, Replica, create_layers
 from .threads import Queue, ThreadFunction, ThreadGroup
@@ -44,11 +41,13 @@ def train(
     After an error in any thread, or Ctrl-C, all threads exit before the exception is raised here. If a thread is stuck,
     a warning shows the exception, and Ctrl-C then ends the wait.
 
-    Three things may differ from what you expect of a training loop:
+    Four things may differ from what you expect of a training loop:
 
     * Training runs on ``devices``, which is the CPU by default, even if the model is on a GPU.
     * The model's mode is kept. Call ``model.train()`` first if you override it or use ``from_pretrained``.
     * A ``torch.autocast`` around this call does not reach the threads. Put it inside ``loss``.
+    * A gradient hook that reads the model's weights, as ``lambda grad: grad + 0.1 * model.weight`` does, reads the
+      initial weights of ``model`` instead of those being trained. Train such a model with `minilayup.train`.
 
     Args:
         model: The initial model, which is not modified. Its forward pass may change its parameters only in place.
@@ -64,26 +63,16 @@ def train(
             thread calls it before each batch. No batch starts until it returns, but those in flight still update the
             weights, so the curve varies between runs.
     """
-    run = Run(model, loss, batches, workers, _parse_devices(devices), lr, momentum, seed, on_batch)
-    check_argument("method", method, callable(method), "a function of a Run, such as layup")
-    if any(_list_hooks(model, Tensor.register_post_accumulate_grad_hook)):
-        raise ValueError("A post-accumulate-grad hook would run after the update. Use register_hook(), or lu.train.")
-    functions = method(run)
-    if not functions or not run.replicas:
-        raise ValueError("The method must create replicas with run.replica(), and return one function per thread.")
-    used = {run.device(replica.worker) for replica in run.replicas}
-    check_argument("devices", devices, used == set(run.devices), f"at most one per replica, so {len(run.replicas)}")
-    is_safe = run.device(0).type != "mps" or len(functions) == 1
-    check_argument("devices", devices, is_safe, "['cpu'], because several threads on 'mps' crash the process")
+    checks.check_model(model)
+    checks.check_inputs(loss, batches, method, on_batch)
+    checks.check_numbers(workers, lr, momentum)
+    run = Run(model, loss, batches, workers, checks.parse_devices(devices), lr, momentum, seed, on_batch)
 
-    if gpu.is_gpu(run.device(0)):
-        functions = [gpu.bind_to_stream(f, gpu.create_stream(run.device(i))) for i, f in enumerate(functions)]
-    gpu.synchronize(run.devices)  # The replicas are complete before any thread reads them.
-    try:
-        run.threads.run(functions)
-    finally:
-        gpu.synchronize(run.devices)
-    _check_result(run)
+    functions = method(run)  # Creates the replicas. Nothing trains yet.
+    checks.check_threads(functions, run.replicas, run.devices)
+    run.run_threads(functions)
+
+    checks.check_result(model, run.replicas, run.started, lr)
     return run.average()
 
 
@@ -108,7 +97,6 @@ class Run:
     on_batch: Callable[[int, Run], object] | None
 
     def __post_init__(self) -> None:
-        _check_fields(self)
         self.replicas: list[Replica] = []
         self.threads = ThreadGroup()
         self.started = 0
@@ -117,11 +105,22 @@ class Run:
         self._assigned: list[deque[Any]] = [deque() for _ in range(self.workers)]
         self._momentum_buffers: dict[Layer, list[Tensor]] = {}
         self._rngs = [random.Random(f"worker {worker} of seed {self.seed}") for worker in range(self.workers)]
-        self._gradient_hooks = list(_list_hooks(self.model, Tensor.register_hook))
-        self._states: dict[nn.Module, State] = {}  # By the module of each view.
-        self._thread_states: dict[tuple[int, str], State] = {}  # The latest one, by replica and thread.
+        self._guards = Guards(self.model, self.threads)
         self._side_streams = gpu.SideStreams()
         self._all_reduce = AllReduce(self.threads, self.workers)
+
+    def run_threads(self, functions: Sequence[ThreadFunction]) -> None:
+        """Call each function in its own thread, and wait until all have finished. On GPUs, each gets its own stream."""
+        if gpu.is_gpu(self.devices[0]):
+            streams = [gpu.create_stream(self.device(index)) for index in range(len(functions))]
+            functions = list(map(gpu.bind_to_stream, functions, streams))
+
+        gpu.synchronize(self.devices)  # The replicas are complete before any thread reads them.
+        try:
+            with self._guards.training(len(functions)):
+                self.threads.run(functions)
+        finally:
+            gpu.synchronize(self.devices)
 
     # Replicas, views and queues
 
@@ -144,25 +143,12 @@ class Run:
         check_argument("update", update, update in ("layer", "block"), "'layer' or 'block'")
         check_argument("weights", weights, weights in ("live", "stashed"), "'live' or 'stashed'")
         device = self.device(replica.worker)
-        args = replica, self._compute_loss, on_layer, update, weights
-        view = gpu.GPUView(gpu.create_stream(device), self._side_streams, *args) if gpu.is_gpu(device) else View(*args)
-        view.pass_lock = self.threads.lock  # A thread releases this lock while it waits for another one.
-        self._states[view.module] = State(view)
-        for name, hook in self._gradient_hooks:  # deepcopy omits them.
-            view.module.get_parameter(name).register_hook(hook)
-        return view
 
-    def _compute_loss(self, module: nn.Module, batch: Any) -> Tensor:
-        state = self._states[module]
-        key = self.replicas.index(state.view.replica), threading.current_thread().name
-        if self._thread_states.get(key, state) is not state:  # The thread has changed views, as in PD-ASGD.
-            state.take(self._thread_states[key])
-        self._thread_states[key] = state
-        with state.view.pass_lock, state.lock:
-            loss = self.loss(module, batch)
-        if next(state.passes) == 0 and not _is_checkpointed(loss):
-            state.view.pass_lock = nullcontext()  # From now on, the view's passes overlap with those of others.
-        return loss
+        # A guarded view is a View that also supports unusual models.
+        arguments = self._guards, replica, self.loss, on_layer, update, weights
+        if gpu.is_gpu(device):
+            return GuardedGPUView(gpu.create_stream(device), self._side_streams, *arguments)
+        return GuardedView(*arguments)
 
     def queue(self, producers: int = 1) -> Queue[Any]:
         """Create a queue between threads, which ends once each of its ``producers`` has closed it."""
@@ -170,15 +156,7 @@ class Run:
 
     def average(self) -> nn.Module:
         """Return a new model with the mean weights and BatchNorm statistics, and all other state from worker 0."""
-        modules, states = [replica.module for replica in self.replicas], self._thread_states
-        averaged = states[min(states)].copy_model() if states else copy.deepcopy(modules[0])
-        for name, module in modules[0].named_modules():
-            vars(averaged.get_submodule(name)).pop("flatten_parameters", None)  # See View.
-            for key, tensor in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
-                if tensor.requires_grad or (hasattr(module, "track_running_stats") and key.startswith("running_")):
-                    mean, *tensors = (getattr(each.get_submodule(name), key).data for each in [averaged, *modules])
-                    mean.copy_(torch.stack(to_device(tensors, mean.device)).mean(dim=0))
-        return averaged
+        return self._guards.average(self.replicas)
 
     # Batches
 
@@ -206,7 +184,8 @@ class Run:
 
     def _load_batches(self, group: Sequence[int]) -> bool:
         """Move the next batches to the devices of the workers in ``group``, and return whether there were enough."""
-        batches = list(itertools.islice(self._iterator, len(group)))
+        with self._guards.turns.lock:  # Usually no lock at all. See checkpointing.py.
+            batches = list(itertools.islice(self._iterator, len(group)))
         if len(batches) < len(group):
             return False
         for worker, batch in zip(group, batches):
@@ -253,7 +232,7 @@ class Run:
 
     def draw_peer(self, worker: int, probability: float) -> int | None:
         """Return another worker with the given probability, and otherwise None."""
-        check_argument("probability", probability, _is_between(probability, 0, 1), "a number from 0 to 1")
+        checks.check_fraction("probability", probability)
         peers = [peer for peer in range(self.workers) if peer != worker]
         return gossip.draw_peer(peers, self._rngs[worker], probability)
 
@@ -264,118 +243,3 @@ class Run:
             layer.gossip_scale.fill_(0.5)  # An exchange that crosses this one counts half.
             gossip.average(layer.flat, theirs.flat, theirs.gossip_scale)
             layer.gossip_scale.fill_(1)
-
-
-class State:
-    """The attributes and buffers of a view's model, such as a step counter. A forward pass holds ``lock``."""
-
-    def __init__(self, view: View) -> None:
-        self.model = model = view.module
-        self.view: View = weakref.proxy(view)  # A reference cycle would keep the replica alive.
-        self.lock = threading.RLock()
-        self.passes = itertools.count()
-        self.owners: list[Any] = list(map(vars, _find_objects([model, *map(vars, model.modules())])))
-        self._parts = [{k for k, v in owner.items() if callable(v) or _find_objects(v)} for owner in self.owners]
-
-    def take(self, source: State) -> None:
-        """Adopt the data of another view. Containers are new, but their items are not, because a log can be long."""
-        copies: dict[int, Any] = {}  # Two attributes may refer to one container.
-        with source.lock:
-            for mine, theirs, parts in zip(self.owners, source.owners, self._parts):
-                for key, value in theirs.items():
-                    if key not in parts:
-                        is_container = isinstance(value, (dict, list))
-                        mine[key] = copies.setdefault(id(value), value.copy()) if is_container else value
-
-    def copy_model(self) -> nn.Module:
-        """Return a copy of the view's model, which shares only the items of long lists."""
-        with self.lock, _DetachActivations():
-            logs = [v for owner in self.owners for v in owner.values() if type(v) is list and len(v) > 1000]
-            return copy.deepcopy(self.model, {id(log): log.copy() for log in logs})
-
-
-class _DetachActivations(TorchFunctionMode):
-    """A mode in which ``deepcopy`` accepts a tensor that is part of a graph, such as a stored attention map."""
-
-    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return args[0].detach().clone() if function is Tensor.__deepcopy__ else function(*args, **kwargs or {})
-
-
-def _find_objects(value: Any) -> list[Any]:
-    """Return the modules, parameters and other objects in a value that each copy of a model has for itself."""
-    if isinstance(value, (dict, list, tuple)):
-        return [x for item in (value.values() if isinstance(value, dict) else value) for x in _find_objects(item)]
-    is_object = hasattr(value, "__dict__") and type(value) is not Tensor
-    return [value] if is_object and (isinstance(value, nn.Module) or copy.copy(value) is not value) else []
-
-
-def _list_hooks(model: nn.Module, register: Callable[..., Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the hooks of one kind with the names of their parameters."""
-    for name, parameter in model.named_parameters():
-        if parameter.requires_grad:
-            handle = register(parameter, print)  # Only the handle of a new hook leads to the existing ones.
-            handle.remove()
-            for hook in handle.hooks_dict_ref().values():
-                yield name, hook
-
-
-def _is_checkpointed(loss: Any) -> bool:
-    """Return whether the backward pass of a loss recomputes activations, with or without ``use_reentrant``."""
-    nodes, seen = [loss.grad_fn], {None}
-    for node in nodes:  # The list grows until it has the whole graph.
-        if node not in seen:
-            seen.add(node)
-            saved = [getattr(node, name) for name in dir(node) if name.startswith("_raw_saved_")]
-            if "Checkpoint" in node.name() or any(getattr(tensor, "unpack_hook", None) for tensor in saved):
-                return True
-            nodes += [child for child, _ in node.next_functions]
-    return False
-
-
-# Checks
-
-
-def check_argument(name: str, value: object, is_valid: bool, expected: str) -> None:
-    """Raise a `ValueError` unless ``is_valid``. ``expected`` completes the sentence "Pass ..."."""
-    if not is_valid:
-        raise ValueError(f"{name}={value!r} is not allowed. Pass {expected}.")
-
-
-def _check_fields(run: Run) -> None:
-    parameters = run.model.parameters() if isinstance(run.model, nn.Module) else ()
-    addresses = [parameter.data_ptr() for parameter in parameters if parameter.requires_grad and parameter.numel()]
-    check_argument("model", run.model, bool(addresses), "an nn.Module instance with trainable parameters")
-    if len(set(addresses)) < len(addresses):
-        raise ValueError("Two parameters share their .data, which a copy unties. Tie them as a.weight = b.weight.")
-    is_loss = callable(run.loss) and not str(getattr(run.loss, "__module__", "")).startswith("torch.nn")
-    check_argument("loss", run.loss, is_loss, "a function (module, batch) that calls the module and returns the loss")
-    check_argument("batches", run.data, isinstance(run.data, Iterable), "an iterable, such as a list or a DataLoader")
-    check_argument("workers", run.workers, isinstance(run.workers, int) and run.workers > 0, "a positive integer")
-    check_argument("lr", run.lr, _is_between(run.lr, 0, sys.float_info.max), "a finite number, at least 0")
-    check_argument("momentum", run.momentum, _is_between(run.momentum, 0, 1), "a number from 0 to 1")
-    check_argument("on_batch", run.on_batch, run.on_batch is None or callable(run.on_batch), "a function (index, run)")
-
-
-def _check_result(run: Run) -> None:
-    if not run.started:
-        raise ValueError("No batch was trained. Pass an unused iterator or a list, with at least one batch per worker.")
-    if not all(layer.flat.isfinite().all() for replica in run.replicas for layer in replica.layers):
-        warnings.warn("Training diverged: some weights are not finite. Lower lr, or check the data.", stacklevel=3)
-    pairs = (pair for replica in run.replicas for pair in zip(replica.module.parameters(), run.model.parameters()))
-    if run.lr and all(torch.equal(trained.cpu(), initial.cpu()) for trained, initial in pairs):
-        fix = "The loss must call the module that it receives, and the method must call view.backward()."
-        warnings.warn(f"Training changed no weight. {fix}", stacklevel=3)
-
-
-def _is_between(value: object, low: float, high: float) -> bool:
-    return isinstance(value, (int, float)) and low <= value <= high
-
-
-def _parse_devices(devices: Sequence[str | torch.device]) -> list[torch.device]:
-    check_argument("devices", devices, isinstance(devices, (list, tuple)), "a list, such as ['cuda:0', 'cuda:1']")
-    try:
-        parsed = [torch.empty(0, device=device).device for device in devices]  # Also turns "cuda" into "cuda:0".
-    except (AssertionError, ImportError, RuntimeError, TypeError) as error:
-        raise ValueError(f"devices={devices!r} is not available: {error}") from error
-    check_argument("devices", devices, len({device.type for device in parsed}) == 1, "a list of devices of one type")
-    return parsed

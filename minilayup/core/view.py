@@ -8,7 +8,6 @@ as ``Tensor.view`` returns a new tensor on the same memory.
 import copy
 import weakref
 from collections.abc import Callable
-from contextlib import nullcontext
 from typing import Any
 
 from torch import Tensor, nn
@@ -35,7 +34,6 @@ class View:
     Attributes:
         module: The view's copy of the model.
         leaves: The trainable parameters of ``module``, grouped by layer. They are the leaves of the autograd graph.
-        pass_lock: Lock for the passes of a model with activation checkpointing, which rewinds the RNG of all threads.
     """
 
     def __init__(
@@ -43,38 +41,22 @@ class View:
     ) -> None:
         self.replica = replica
         self.layers = replica.layers
-        self.pass_lock: Any = nullcontext()
         self._loss = loss
         self._on_layer = on_layer
         self._stash = [layer.flat.clone() for layer in self.layers] if weights == "stashed" else []
         self.leaves = self._create_leaves()
-
-        # The copy gets the new leaves, and shares the replica's buffers and frozen parameters.
-        replacements = {id(tensor): tensor for tensor in (*replica.module.parameters(), *replica.module.buffers())}
-        for layer, leaves in zip(self.layers, self.leaves):
-            replacements.update(zip(map(id, layer.parameters), leaves))
-        self.module = self._copy_module(replacements)
+        self.module = self._copy_module(self._choose_tensors())
         self._hooks = self._register_hooks(update)
-
-        self._locations = []  # Where each parameter must stay. For a trainable one, that includes its memory address.
-        for module in self.module.modules():
-            for name, tensor in module.named_parameters(recurse=False):
-                self._locations.append((module, name, tensor, tensor.data_ptr() if tensor.requires_grad else None))
-            if isinstance(module, nn.RNNBase):  # With cuDNN, this method would move the weights out of the replica.
-                module.flatten_parameters = nullcontext  # type: ignore[assignment]  # Calling it does nothing.
 
     def forward(self, batch: Any) -> Tensor:
         """Run the forward pass of a batch, and return the loss to pass to `backward`."""
         self._hooks.rewind()
         self._copy_to_stash()
-        loss = self._loss(self.module, batch)
-        self._check_locations()
-        return loss
+        return self._loss(self.module, batch)
 
     def backward(self, loss: Tensor) -> None:
         """Run the backward pass, and call ``on_layer`` for each layer that has gradients."""
-        with self.pass_lock:
-            loss.backward()
+        loss.backward()
         self._hooks.finish()
 
     def _create_leaves(self) -> list[list[nn.Parameter]]:
@@ -85,6 +67,16 @@ class View:
             # does: its gradient mixes old activations with new weights. .data shares the memory, but not that check.
             leaves.append([nn.Parameter(tensor.data) for tensor in tensors])
         return leaves
+
+    def _choose_tensors(self) -> dict[int, Tensor]:
+        """Return the tensors for the view's module, by the ``id`` of those in the replica's module."""
+        replacements: dict[int, Tensor] = {}
+        for tensor in (*self.replica.module.parameters(), *self.replica.module.buffers()):
+            replacements[id(tensor)] = tensor  # Buffers and frozen parameters are shared.
+        for layer, leaves in zip(self.layers, self.leaves):
+            for parameter, leaf in zip(layer.parameters, leaves):
+                replacements[id(parameter)] = leaf
+        return replacements
 
     def _copy_module(self, replacements: dict[int, Tensor]) -> nn.Module:
         """Copy the replica's module. A tensor whose ``id`` is in ``replacements`` is replaced instead of copied."""
@@ -101,12 +93,3 @@ class View:
 
     def _on_gradients(self, index: int, grads: Grads) -> None:
         self._on_layer(self, self.layers[index], grads)
-
-    def _check_locations(self) -> None:
-        """Check that the forward pass has left the module's parameters in the replica, where the updates go."""
-        for module, name, tensor, address in self._locations:
-            if getattr(module, name) is not tensor or (address and tensor.data_ptr() != address):
-                raise RuntimeError(
-                    f"The forward pass moved {type(module).__name__}.{name} out of the replica's memory, so its new "
-                    "values are lost. Change it in place, with .data.copy_(), instead of assigning to it."
-                )

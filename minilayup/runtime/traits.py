@@ -14,13 +14,15 @@ class Traits:
         modified: Names of the parameters that the batch may have written to. The warm-up copies these.
         has_stateful_loss: Whether the loss function updates tensors of its own. Only determined on GPUs.
         reassigned: Names of the parameters that the forward pass moves to other storage, as ``p.data = ...`` does.
+        only_loading_is_random: Whether loading the batch has drawn from the global RNG, but the forward pass has not.
+        has_state: Whether the forward pass changes the model's attributes. Evaluation then keeps the batch size.
         rewinds_rng: Whether the backward pass draws random numbers, as activation checkpointing does with dropout. It
             rewinds the global RNG for that, so no other thread may draw in the meantime.
         shared_hooks: Descriptions of the forward hooks or variables that pass values to the loss through an object
             that all copies of the model share. Forward passes must not overlap then.
         collects_features: Whether values from a test batch stay in such an object until the next call of the loss.
         resized: Names of the buffers whose shape the batch has changed in place. Each view needs its own.
-        eval_batch_size: A safe batch size for evaluation that is larger than the default, or None.
+        eval_batch_size: The batch size for evaluation, or None for the default.
         initial_loss: The loss of the batch, which later checks for divergence compare with.
         initial_magnitudes: The largest absolute value of each trainable parameter, by name, for the same checks.
     """
@@ -28,6 +30,8 @@ class Traits:
     unused: tuple[str, ...] = ()
     sparse: tuple[str, ...] = ()
     constant: frozenset[str] = frozenset()
+    only_loading_is_random: bool = False
+    has_state: bool = False
     rewinds_rng: bool = False
     shared_hooks: tuple[str, ...] = ()
     collects_features: bool = False

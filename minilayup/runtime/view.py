@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast
 
 from torch import Tensor, nn
@@ -103,6 +103,7 @@ class View(core.View):
         transform: Loss scaling and clipping, applied before ``on_layer`` receives the gradients.
         on_all_layers: Optional callback ``(view, grads by layer)`` that replaces ``on_layer`` after the backward pass.
         pass_lock: Lock that the view holds while it computes, but not during its callbacks. See `Run.pass_lock`.
+        rewind_guard: Context for backward passes. It rejects activation checkpointing that would need ``pass_lock``.
         observer_state: Per-view data that belongs to the observer.
     """
 
@@ -139,6 +140,7 @@ class View(core.View):
         self._losses: list[Tensor] = []  # One per micro-batch.
         super().__init__(replica, loss, cast(core.LayerCallback, on_layer), update, weights)
         self.pass_lock: threading.Lock | NoLock = NoLock()
+        self.rewind_guard: AbstractContextManager[None] = nullcontext()
 
     def _copy_module(self, replacements: dict[int, Tensor]) -> nn.Module:
         return copy_model(self.replica.module, memo=replacements)
@@ -214,7 +216,7 @@ class View(core.View):
     def accumulate(self, loss: Any) -> None:
         """Run the backward pass of a micro-batch other than the last, accumulating gradients without an update."""
         self._hooks.accumulating = True
-        self._backpropagate(loss, self._accumulate_gradients)
+        self._backpropagate(loss)
         self._hooks.accumulating = False
         self._hooks.rewind()
 
@@ -229,21 +231,20 @@ class View(core.View):
             loss: Result of `forward`, or any object with a ``backward()`` method, which must then apply
                 ``transform.scale`` itself.
         """
-        self._backpropagate(loss, super().backward)
+        self._backpropagate(loss)
         self._finish_batch()
 
-    def _accumulate_gradients(self, loss: Any) -> None:
-        with self.pass_lock:
-            loss.backward()
-
-    def _backpropagate(self, loss: Any, backward: Callable[[Any], None]) -> None:
+    def _backpropagate(self, loss: Any) -> None:
         self.observer.on_pass_start(self, "backward")
         if isinstance(loss, Tensor):
             loss = self.transform.scale_loss(loss)
         self._is_open = False
         self._in_backward = True
         try:
-            backward(loss)
+            with self.pass_lock, self.rewind_guard:
+                loss.backward()
+            if not self._hooks.accumulating:
+                self._hooks.finish()
         finally:
             self._in_backward = False
         self.observer.on_pass_end(self, "backward")

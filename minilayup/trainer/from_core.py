@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from .. import core, rules
 from ..core.all_reduce import Bucket
+from ..core.model_state.averaging import average_replicas
 from ..core.threads import ThreadFunction
 from ..core.view import Loss
 from ..errors import ArgumentError, SetupError, check_type, choose, number, positive_int
@@ -179,7 +180,6 @@ class _CoreRun:
     """The interface of `minilayup.core.Run` on a `Run`. Operations that already agree are forwarded."""
 
     _wraps_function = True  # The function may store its state in attributes.
-    _thread_states = ()  # For the core's average(). The runtime has its own.
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -206,7 +206,7 @@ class _CoreRun:
         vars(self)[name] = value
 
     def average(self) -> nn.Module:
-        return self._run.model_states.apply_to(core.Run.average(self))  # type: ignore[arg-type]
+        return self._run.model_states.apply_to(average_replicas(self._run.replicas, states={}, is_final=False))
 
     @property
     def lr(self) -> float:

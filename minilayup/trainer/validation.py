@@ -27,6 +27,7 @@ from ..runtime.run import reject_global_clipping
 from ..runtime.scheduling.budget import Budget
 from ..runtime.scheduling.clocks import RealClock
 from ..runtime.scheduling.stragglers import MovingStraggler
+from ..runtime.traits import Traits
 from ..task import Task
 from .checks.custom_state import check_rule_state, is_builtin
 from .checks.divergence import check_masks, merges_weights
@@ -243,12 +244,7 @@ def dry_run(plan: Plan) -> Plan:
     check_data(plan.task, plan.model, plan.batch_size)
     traits = probe_model(plan)
     check_masks(method, traits.initial_magnitudes)
-    size = eval_batch_size(plan.task, plan.batch_size // plan.micro_batches)
-    if not traits.collects_features:  # Otherwise the probe has checked the score, and left no features behind.
-        if not plan.task.test._batch_sizes and (enlarged := enlarge_eval_batch(plan.task, plan.model, size)):
-            traits = replace(traits, eval_batch_size=enlarged)  # That trial has scored a batch.
-        else:
-            check_score(plan.task, plan.model, size)
+    traits = replace(traits, eval_batch_size=_choose_eval_batch_size(plan, traits))
 
     if traits.sparse and isinstance(method, (SyncSGD, BackupSGD)):
         raise ArgumentError(
@@ -258,6 +254,19 @@ def dry_run(plan: Plan) -> Plan:
     if traits.unused and isinstance(method, DDP):
         method = replace(method, find_unused_parameters=True)
     return replace(plan, method=method, rule=plan.rule.for_sparse(traits.sparse), traits=traits)
+
+
+def _choose_eval_batch_size(plan: Plan, traits: Traits) -> int:
+    """Return the batch size for evaluation, after checking that the model can be scored."""
+    training_size = plan.batch_size // plan.micro_batches
+    size = training_size if traits.has_state else eval_batch_size(plan.task, training_size)
+    if traits.collects_features:  # The probe has checked the score, and left no features behind.
+        return size
+    can_enlarge = not traits.has_state and not plan.task.test._batch_sizes
+    if can_enlarge and (enlarged := enlarge_eval_batch(plan.task, plan.model, size)):
+        return enlarged  # That trial has scored a batch.
+    check_score(plan.task, plan.model, size, traits.has_state)
+    return size
 
 
 def _check_master_weights(model: nn.Module) -> None:

@@ -10,12 +10,14 @@ share their frozen weights if less than twice the model's size is free.
 """
 
 import copy
+import copyreg
 import hashlib
 import inspect
 import threading
+from ast import literal_eval
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from itertools import pairwise
+from itertools import count, pairwise
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -29,6 +31,15 @@ from ..errors import ArgumentError
 is_alias = torch._C._is_alias_of  # type: ignore[attr-defined]
 
 _LAZY_CLONE_LOCK = threading.Lock()  # The first lazy clone modifies its source's storage object.
+
+
+def _reduce_count(counter: count[Any]) -> tuple[Any, ...]:
+    """Describe an ``itertools.count`` by its next value and its step, which only its ``repr`` shows."""
+    arguments = repr(counter).removeprefix("count(").removesuffix(")")
+    return count, literal_eval(f"({arguments},)")
+
+
+copyreg.pickle(count, _reduce_count)  # Models count their steps with it, but Python cannot copy it on its own.
 
 
 def lazy_clone(tensor: Tensor) -> Tensor:

@@ -1,6 +1,7 @@
 """The gradient hooks of `minilayup.core.hooks`, with tracing, micro-batches and updates of several layers at once."""
 
 from collections.abc import Callable
+from types import FunctionType
 from typing import Any
 
 from torch import Tensor, nn
@@ -109,3 +110,18 @@ def remove_backward_hooks(*owners: Tensor | nn.Module) -> None:
 def leaves(loss: Tensor) -> list[Tensor]:
     """Return the leaf tensors whose gradients ``loss.backward()`` would compute."""
     return [node.variable for node in graph_nodes(loss) if hasattr(node, "variable")]
+
+
+def mark_own_hook(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a forward hook that minilayup adds to a view, so that it does not count as the state of the user's model."""
+
+    def hook(*args: Any) -> Any:
+        return function(*args)
+
+    hook.is_own = True  # type: ignore[attr-defined]
+    return hook
+
+
+def is_own_hook(hook: object) -> bool:
+    """Return whether a hook comes from `mark_own_hook`."""
+    return isinstance(hook, FunctionType) and hasattr(hook, "is_own")

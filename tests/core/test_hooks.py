@@ -1,12 +1,8 @@
 """Hooks pass on a layer's gradients as soon as all of them exist."""
 
-import os
-import threading
-from functools import partial
-
 import pytest
 import torch
-from core_cases import assert_equal_weights, every_method, loss, make_batches, make_model
+from core_cases import make_batches, make_model
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -66,74 +62,3 @@ def test_layer_that_completes_twice_is_an_error():
 
     with pytest.raises(RuntimeError, match=r"layer '2' were completed twice .* use_reentrant=False"):
         core.train(make_model(), reentrant_loss, make_batches(), core.sync_sgd)
-
-
-# The user's hooks and activation checkpointing
-
-
-@every_method
-def test_gradient_hook_of_the_user_keeps_pruned_weights_at_zero(method, workers):
-    model = make_model()
-    mask = torch.rand_like(model[0].weight) < 0.5
-    model[0].weight.data *= mask
-    model[0].weight.register_hook(lambda grad: grad * mask)
-    trained = core.train(model, loss, make_batches(), method, workers=workers)
-    assert not trained[0].weight[~mask].any()
-    assert not torch.equal(trained[0].weight, model[0].weight)
-
-
-def test_hook_that_would_run_after_the_update_is_refused():
-    model = make_model()
-    model[0].bias.register_post_accumulate_grad_hook(lambda bias: None)
-    with pytest.raises(ValueError, match="post-accumulate-grad hook"):
-        core.train(model, loss, make_batches(), core.layup)
-
-
-@every_method
-@pytest.mark.parametrize("use_reentrant", [False, True])
-def test_recomputed_dropout_has_the_mask_of_the_forward_pass(use_reentrant, method, workers):
-    passes = []
-
-    def drop(hidden, masks):
-        os.sched_yield()
-        masks.append(nn.functional.dropout(torch.ones(20_000), 0.5))  # Large enough to release the GIL.
-        return hidden * masks[-1][0]
-
-    def checkpointed_loss(model, batch):
-        passes.append(masks := [])
-        return checkpoint(drop, loss(model, batch), masks, use_reentrant=use_reentrant)
-
-    core.train(make_model(), checkpointed_loss, make_batches(), method, workers=workers)
-    assert passes
-    assert all(torch.equal(*masks) for masks in passes)
-
-
-def test_passes_without_checkpointing_overlap_from_the_second_batch_on():
-    barrier = threading.Barrier(2, timeout=60)
-
-    def meet(model, batch):
-        if hasattr(model, "has_started"):
-            barrier.wait()
-        model.has_started = True
-        return nn.functional.dropout(loss(model, batch), 0.1)
-
-    assert core.train(make_model(), meet, make_batches(6), core.sync_sgd, workers=2).has_started
-
-
-def test_callback_may_wait_for_other_workers_while_passes_take_turns():
-    def layerwise_sync_sgd(run):
-        def worker(replica):
-            def on_layer(view, layer, grads):
-                run.write(view, layer, run.all_reduce(replica.worker, grads))
-
-            view = run.view(replica, on_layer)
-            for batch in run.rounds(replica.worker):
-                view.backward(view.forward(batch))
-
-        return [partial(worker, run.replica(index)) for index in range(run.workers)]
-
-    def checkpointed_loss(model, batch):
-        return checkpoint(loss, model, batch, use_reentrant=False)
-
-    trained = core.train(make_model(), checkpointed_loss, make_batches(), layerwise_sync_sgd, workers=2)
-    assert_equal_weights(trained, core.train(make_model(), loss, make_batches(), core.sync_sgd, workers=2))

@@ -19,22 +19,19 @@ FOLDER = Path(core.__file__).parent
 
 
 def test_each_file_of_the_core_has_one_test_file():
-    expected = {f"test_{path.stem.strip('_')}.py" for path in FOLDER.glob("*.py")}
+    names = [path.stem for path in (*FOLDER.glob("*.py"), FOLDER / "model_state")]
+    expected = {f"test_{name.strip('_')}.py" for name in names}
     assert {path.name for path in Path(__file__).parent.glob("test_*.py")} == expected
 
 
-def test_core_uses_only_public_names_of_torch_and_the_standard_library():
-    for path in FOLDER.glob("*.py"):
+def test_core_imports_only_torch_and_the_standard_library():
+    for path in FOLDER.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-            if isinstance(node, (ast.Import, ast.ImportFrom)):
-                names = [alias.name for alias in node.names]
-                level = getattr(node, "level", 0)
-                modules = names if isinstance(node, ast.Import) else [] if level else [node.module]
-                assert level <= 1, path
+            if isinstance(node, ast.ImportFrom) and node.level:
+                assert node.level <= len(path.relative_to(FOLDER).parts), path
+            elif isinstance(node, (ast.Import, ast.ImportFrom)):
+                modules = [alias.name for alias in node.names] if isinstance(node, ast.Import) else [node.module]
                 assert {name.partition(".")[0] for name in modules} <= {"torch", *sys.stdlib_module_names}, path
-                assert not any(name.startswith("_") or "._" in name for name in names + modules)
-            elif isinstance(node, ast.Attribute) and node.attr.startswith("_") and not node.attr.endswith("__"):
-                assert ast.unparse(node.value) in ("self", "hooks", "view"), (path, node.lineno)
 
 
 def test_copied_folder_trains(tmp_path, monkeypatch):

@@ -32,10 +32,7 @@ def test_result_has_the_state_of_worker_0():
 
 
 def test_forward_thread_takes_its_state_from_view_to_view():
-    functions = [
-        function for function in FUNCTIONS if function not in (stateful.generators, stateful.teacher_in_a_list)
-    ]
-    assert describe(core.train(create_model(*functions), loss, BATCHES, core.pd_asgd)) == replay(functions, INPUTS)
+    assert describe(core.train(create_model(*FUNCTIONS), loss, BATCHES, core.pd_asgd)) == replay(FUNCTIONS, INPUTS)
 
 
 def test_forward_threads_do_not_share_containers():
@@ -53,6 +50,21 @@ def test_only_the_statistics_of_normalization_layers_are_averaged():
     trained = core.train(Quantizer(), loss, BATCHES, core.sync_sgd, workers=2)
     assert torch.equal(trained.running_mean, INPUTS[0])
     torch.testing.assert_close(trained.norm.running_mean, X[-2 * BATCH :].mean(0))
+
+
+class AssigningNorm(nn.BatchNorm1d):
+    def forward(self, x):
+        self.running_mean = 0.9 * self.running_mean + 0.1 * x.mean(dim=0)
+        return (x - self.running_mean) * self.weight + self.bias
+
+
+@pytest.mark.parametrize(("method", "workers"), [(core.layup, 1), (core.pd_asgd, 1), (core.sync_sgd, 3)])
+def test_assigned_statistics_are_averaged(method, workers):
+    plain = [AssigningNorm(6) for _ in range(workers)]
+    for index, x in enumerate(INPUTS):
+        plain[index % workers](x)
+    trained = core.train(AssigningNorm(6), loss, BATCHES, method, workers=workers)
+    torch.testing.assert_close(trained.running_mean, sum(norm.running_mean for norm in plain) / workers)
 
 
 def test_model_of_a_learning_curve_has_its_own_state_and_shares_the_items_of_a_long_log():

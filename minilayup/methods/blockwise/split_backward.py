@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
-from ...weights.hooks import graph_nodes
+from ...weights.hooks import graph_nodes, mark_own_hook
 
 
 class SplitPoint(NamedTuple):
@@ -39,7 +39,7 @@ class SplitPointRecorder:
         # If a module's output is not a tensor, its parameters are attached to the next split point.
         self._unassigned: list[nn.Parameter] = []
         for module in dict.fromkeys(block):
-            module.register_forward_hook(self._on_forward)
+            module.register_forward_hook(mark_own_hook(self._on_forward))
 
     def _on_forward(self, module: nn.Module, inputs: Any, output: Any) -> None:
         self._unassigned += [parameter for parameter in module.parameters() if parameter.requires_grad]

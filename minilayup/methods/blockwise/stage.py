@@ -136,7 +136,7 @@ class Stage:
     def compute_output_gradient(self, loss: Tensor) -> Tensor:
         """Return the last block's gradient of the loss with respect to the model's output, unscaled and in float32."""
         transform = self._begin_backward()
-        with self.view.pass_lock:
+        with self.view.pass_lock, self.view.rewind_guard:
             (gradient,) = torch.autograd.grad(transform.scale_loss(loss), self.output, retain_graph=True)
         return gradient.float() / transform.scale
 
@@ -151,7 +151,7 @@ class Stage:
     def time_auxiliary(self, kind: str = AUXILIARY) -> Iterator[None]:
         """Trace and time the enclosed code as a pass of this ``kind``, such as a local loss. It must not wait."""
         self.view.observer.on_pass_start(self.view, kind)
-        with self.view.pass_lock:
+        with self.view.pass_lock, self.view.rewind_guard:
             yield
         self.view.observer.on_pass_end(self.view, kind)
 

@@ -1,15 +1,14 @@
 """Finding the state in which two copies of a model differ, and transferring it to another copy."""
 
-import copy
 import inspect
 import io
 import logging
+import pickle
 import random
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from datetime import date, timedelta
 from enum import Enum
-from functools import partial
 from itertools import compress, count, islice
 from numbers import Number
 from operator import is_, is_not
@@ -21,13 +20,23 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ...core.gpu import get_current_stream, is_gpu
-from ...weights.copying import copy_model, is_alias, rebind
+from ...core.model_state import attributes
+from ...core.model_state.attributes import (
+    MISSING,
+    Kind,
+    Location,
+    classify,
+    get_attributes,
+    is_plain_tensor,
+    set_attribute,
+)
+from ...core.model_state.changes import has_same_values
+from ...core.model_state.copier import Copier as CoreCopier
+from ...core.model_state.copier import IndependentCopier, clone, has_destructor, is_log
+from ...weights.copying import copy_model, hash_tensors, rebind
+from ...weights.hooks import is_own_hook
 
-LOG_LENGTH = 64  # A longer container may be a log, so its copies share their items.
-LARGE = 4096  # Elements from which a quick comparison skips a tensor, or the earlier items of a growing list.
 CONTAINERS = (list, deque, dict)
-MISSING: Any = object()
 
 # The functions that read and restore each kind of random generator.
 GENERATORS: dict[type, tuple[Callable[..., Any], Callable[..., Any]]] = {
@@ -40,13 +49,9 @@ GENERATORS: dict[type, tuple[Callable[..., Any], Callable[..., Any]]] = {
 _VALUES = (Number, str, bytes, bytearray, range, np.generic, torch.device, PurePath, date, timedelta)
 _SINGLETONS = (Enum, type, ModuleType, torch.dtype)
 RESOURCES = (logging.Logger, io.IOBase)  # All copies of a model share these.
-_NOT_OBJECTS = (Tensor, np.ndarray, partial, tuple, set, *CONTAINERS, *GENERATORS, *RESOURCES, *_VALUES, *_SINGLETONS)
-_HOOK_TABLES = [key for key in vars(nn.Module()) if key.startswith("_forward")]
-# The weights belong to the replica, and the runtime installs hooks and these methods in each view.
-_NOT_STATE = {*vars(nn.Module()), "forward", "flatten_parameters", "_compiled_call_impl"}
+HOOK_TABLES = [key for key in vars(nn.Module()) if key.startswith("_forward")]
+_NOT_STATE = {*vars(nn.Module()), *attributes.NOT_STATE}  # Forward hooks are compared separately.
 _NOT_STATE -= {"training", "_buffers", "_non_persistent_buffers_set", "_modules"}
-
-Path = tuple[Any, ...]  # The name of a module, then attribute names, indices and keys.
 
 
 class Part(NamedTuple):
@@ -61,55 +66,27 @@ class Change(NamedTuple):
     Attributes:
         kind: "set" or "delete" for an attribute or an item, "copy" for the values of a tensor, "extend" or "refill"
             for the items of a container, or "hooks" for the forward hooks of a module.
-        path: The location of the attribute, item or container.
+        location: The location of the attribute, item or container.
         value: The new value, the new items or the module with the hooks. It is not a copy.
     """
 
     kind: str
-    path: Path
+    location: Location
     value: Any = None
 
 
-class ModelCopy:
-    """A copy of a model, with the names that its parts had before any pass.
-
-    Attributes:
-        parts: The modules, parameters and buffers by name.
-        names: The `Part` of each of them, by ``id``.
-        modules: The modules whose attributes can be compared, by name.
-        originals: The objects that the attributes had before any pass, by ``id``, with each tensor's version. Only
-            these belong to this copy alone. A later tensor may be a slice of the dataset, for example.
-        device: The device that it computes on. Default: that of the first parameter.
-    """
+class ModelCopy(attributes.ModelCopy):
+    """A copy of a model that can be compared with another. ``device`` defaults to that of its first parameter."""
 
     def __init__(self, model: nn.Module, device: torch.device | None = None) -> None:
-        self.model = model
-        self.parts: dict[str, Any] = dict([*model.named_modules(), *model.named_parameters(), *model.named_buffers()])
-        self.names = {id(part): Part(name) for name, part in self.parts.items()}
-        self.modules = {
-            name: module
-            for name, module in model.named_modules()
-            if not isinstance(module, torch.jit.ScriptModule) and "_orig_mod" not in module._modules
-        }
+        super().__init__(model)
         self.device = device or next(model.parameters()).device
-        self.originals = self._find_originals()
-
-    def _find_originals(self) -> dict[int, tuple[Any, int]]:
-        found: dict[int, tuple[Any, int]] = {}
-        pending = [vars(m)[key] for m in self.modules.values() for key in vars(m).keys() - _NOT_STATE]
-        for value in pending:
-            if not isinstance(value, _VALUES) and id(value) not in found and id(value) not in self.names:
-                found[id(value)] = value, _get_version(value)
-                if isinstance(value, (tuple, *CONTAINERS)):
-                    pending += value.values() if isinstance(value, dict) else value
-                elif has_attributes(value):
-                    pending += get_attributes(value).values()
-        return found
+        self.keys = {key: Part(name) for key, name in self.names.items()}
 
     def is_weight_view(self, value: Any) -> bool:
         """Return whether a value shares the memory of a trainable parameter. A copy of it would become stale."""
-        weights = (part for part in self.parts.values() if isinstance(part, nn.Parameter) and part.requires_grad)
-        return is_plain_tensor(value) and any(is_alias(value, each) for each in weights)
+        name = self.find_base(value) if is_plain_tensor(value) else None
+        return name is not None and self.parts[name].requires_grad
 
     def duplicate(self, device: torch.device) -> ModelCopy:
         """Return a copy of an unchanged model that shares its weights and buffers, to hold state only."""
@@ -122,11 +99,11 @@ class ModelCopy:
             values = list(container)
             return range(len(values)), values
         items = dict(container)
-        return list(map(self.names.get, map(id, items), items)), list(items.values())
+        return list(map(self.keys.get, map(id, items), items)), list(items.values())
 
     def get_keys(self, members: Iterable[Any]) -> set[Any]:
         """Return the members of a set, with each of the model's parts replaced by its name."""
-        return {self.names.get(id(member), member) for member in list(members)}
+        return {self.keys.get(id(member), member) for member in list(members)}
 
     def get(self, owner: Any, key: Any) -> Any:
         """Return an item of a container or an attribute of another object, or `MISSING`."""
@@ -135,69 +112,28 @@ class ModelCopy:
         members = owner if isinstance(owner, dict) else get_attributes(owner)
         return members.get(self.parts[key.name] if type(key) is Part else key, MISSING)
 
-    def find(self, path: Path) -> Any:
-        """Return the value at a path, or `MISSING`."""
-        value = self.parts.get(path[0], MISSING)
-        for key in path[1:]:
+    def find(self, location: Location) -> Any:
+        """Return the value at a location, or `MISSING`."""
+        value = self.parts.get(location[0], MISSING)
+        for key in location[1:]:
             value = self.get(value, key)
         return value
 
 
-def _get_version(value: Any) -> int:
-    return int(value._version) if isinstance(value, Tensor) and not value.is_inference() else 0
-
-
-def is_plain_tensor(value: Any) -> bool:
-    """Return whether a value is an ordinary dense tensor. One that a pass has stored inside ``vmap`` cannot be read."""
-    if type(value) not in (Tensor, nn.Parameter) or torch._C._functorch.is_functorch_wrapped_tensor(value):
-        return False
-    return value.layout == torch.strided and not (value.is_quantized or value.is_meta or value.is_nested)
-
-
 def has_attributes(value: Any) -> bool:
     """Return whether an object consists of its attributes, as a dataclass does, but not a function or a tensor."""
-    is_object = hasattr(value, "__dict__") or hasattr(value, "__slots__")
-    return is_object and not isinstance(value, _NOT_OBJECTS) and not inspect.isroutine(value)
+    return classify(value) is Kind.OBJECT
 
 
-def get_attributes(owner: Any) -> dict[str, Any]:
-    """Return a new dict with an object's attributes."""
-    if hasattr(owner, "__dict__"):
-        return dict(vars(owner))
-    slots = [key for key in getattr(owner, "__slots__", ()) if key != "__weakref__"]
-    return {key: getattr(owner, key) for key in slots if hasattr(owner, key)}
-
-
-def set_attribute(owner: Any, key: str, value: Any) -> None:
-    """Set an attribute without calling the code of the object's class."""
-    if hasattr(owner, "__dict__"):
-        vars(owner)[key] = value
-    else:
-        object.__setattr__(owner, key, value)
-
-
-def find_changes(
-    before: ModelCopy, after: ModelCopy, select: Callable[[Path], bool] = bool, watched: Container[Path] | None = None
-) -> list[Change]:
-    """Return the changes that turn the state of ``before`` into that of ``after``.
-
-    Args:
-        before: The copy to compare with.
-        after: The copy that may have changed.
-        select: Predicate that says which attributes to compare, given the names of a module and its attribute.
-        watched: Makes the comparison quick, so that it can follow every pass. Outside these attributes, large values
-            are only compared in size. Of a long list that has grown, only the new items count.
-    """
+def find_changes(before: ModelCopy, after: ModelCopy) -> list[Change]:
+    """Return the changes that turn the state of ``before`` into that of ``after``."""
     comparison = _Comparison(before, after)
-    comparison.trusts_logs = watched is not None
     for name, old in before.modules.items():
         new = after.modules[name]
         olds, news = vars(old), vars(new).copy()
-        for key in sorted(key for key in {*olds, *news} - _NOT_STATE if olds.get(key, MISSING) is not news.get(key)):
-            if select(path := (name, key)):
-                comparison.is_quick = watched is not None and path not in watched
-                comparison.add(olds.get(key, MISSING), news.get(key, MISSING), path)
-        if len(list_hooks(old)) != len(list_hooks(new)) and select((name, "hooks")):
+        for key in sorted({*olds, *news} - _NOT_STATE):
+            comparison.add(olds.get(key, MISSING), news.get(key, MISSING), (name, key))
+        if len(list_hooks(old)) != len(list_hooks(new)):
             comparison.changes.append(Change("hooks", (name, "hooks"), new))
     return comparison.changes
 
@@ -205,12 +141,7 @@ def find_changes(
 def list_hooks(module: nn.Module) -> list[int]:
     """Return the keys of the forward hooks that the user's code has registered on a module."""
     hooks = (*module._forward_pre_hooks.items(), *module._forward_hooks.items())
-    return [key for key, hook in hooks if not _is_runtime_hook(getattr(hook, "func", hook))]
-
-
-def _is_runtime_hook(function: Any) -> bool:
-    folders = ("minilayup.runtime.", "minilayup.methods.", "minilayup.loops.", "minilayup.trainer.")
-    return str(getattr(function, "__module__", "")).startswith(folders)
+    return [key for key, hook in hooks if not is_own_hook(hook)]
 
 
 class _Comparison:
@@ -218,66 +149,60 @@ class _Comparison:
 
     def __init__(self, before: ModelCopy, after: ModelCopy) -> None:
         self.changes: list[Change] = []
-        self.is_quick = False
-        self.trusts_logs = False
         self._before = before
         self._after = after
         self._partners: dict[int, Any] = {}  # The object that each object of either copy has been compared with.
 
-    def add(self, old: Any, new: Any, path: Path) -> None:
+    def add(self, old: Any, new: Any, location: Location) -> None:
         """Add the differences between two values."""
         if old is new:
             return
         old_part, new_part = self._before.names.get(id(old)), self._after.names.get(id(new))
         if new is MISSING:
-            self.changes.append(Change("delete", path))
-        elif old_part or new_part:
-            self._set_unless(old_part == new_part, new, path)
+            self.changes.append(Change("delete", location))
+        elif old_part is not None or new_part is not None:
+            self._set_unless(old_part == new_part, new, location)
         elif type(old) is not type(new):
-            self._set_unless(False, new, path)
+            self._set_unless(False, new, location)
         elif isinstance(new, CONTAINERS) or has_attributes(new) or self._is_in_place(old, new):
-            self._add_mutable(old, new, path)
+            self._add_mutable(old, new, location)
         elif isinstance(new, tuple):
-            self._add_tuple(old, new, path)
+            self._add_tuple(old, new, location)
         else:
-            self._set_unless(self._is_equal(old, new), new, path)
+            self._set_unless(self._is_equal(old, new), new, location)
 
-    def _set_unless(self, is_equal: bool, new: Any, path: Path) -> None:
-        if not is_equal and not (len(path) == 2 and self._after.is_weight_view(new)):  # Each copy builds its own view.
-            self.changes.append(Change("set", path, new))
+    def _set_unless(self, is_equal: bool, new: Any, location: Location) -> None:
+        is_weight_view = len(location) == 2 and self._after.is_weight_view(new)  # Each copy builds its own.
+        if not is_equal and not is_weight_view:
+            self.changes.append(Change("set", location, new))
 
     def _are_originals(self, old: Any, new: Any) -> bool:
-        return id(old) in self._before.originals and id(new) in self._after.originals
+        return id(old) in self._before.locations and id(new) in self._after.locations
 
     def _is_in_place(self, old: Any, new: Any) -> bool:
         """Return whether two tensors can differ only through in-place operations, which other attributes see too."""
         return is_plain_tensor(new) and self._are_originals(old, new) and _get_format(old) == _get_format(new)
 
-    def _add_mutable(self, old: Any, new: Any, path: Path) -> None:
+    def _add_mutable(self, old: Any, new: Any, location: Location) -> None:
         """Compare the contents of two objects once, although several attributes may refer to them."""
         if id(old) in self._partners or id(new) in self._partners:
-            return self._set_unless(self._partners.get(id(old)) is new, new, path)
+            return self._set_unless(self._partners.get(id(old)) is new, new, location)
         self._partners[id(old)], self._partners[id(new)] = new, old
         if isinstance(new, CONTAINERS):
-            return self._add_items(old, new, path) if old or new else None
+            return self._add_items(old, new, location) if old or new else None
         if isinstance(new, Tensor):
-            is_untouched = self._after.originals[id(new)][1] == _get_version(new)
-            if not (self.is_quick and is_untouched and new.numel() > LARGE) and not self._is_equal(old, new):
-                self.changes.append(Change("copy", path, new))
+            if not self._is_equal(old, new):
+                self.changes.append(Change("copy", location, new))
             return None
         olds, news = get_attributes(old), get_attributes(new)
         for key in olds | news:
-            self.add(olds.get(key, MISSING), news.get(key, MISSING), (*path, key))
+            self.add(olds.get(key, MISSING), news.get(key, MISSING), (*location, key))
 
-    def _add_items(self, old: Any, new: Any, path: Path) -> None:
-        is_long = len(new) > LOG_LENGTH
-        if is_long and self.is_quick and len(old) == len(new):
-            return
-        if self.trusts_logs and type(new) is list and LARGE < len(old) < len(new) and old[-1] is new[len(old) - 1]:
-            return self.changes.append(Change("extend", path, new[len(old) :]))
+    def _add_items(self, old: Any, new: Any, location: Location) -> None:
         old_keys, olds = self._before.get_items(old)
         keys, news = self._after.get_items(new)
         start = len(olds)
+        is_long = is_log(news)
 
         is_continued = keys[:start] == old_keys
         if is_continued and is_long and olds:
@@ -287,25 +212,27 @@ class _Comparison:
             is_continued = not is_hidden and not is_window
         if is_continued:
             for index in compress(count(), map(is_not, olds, news)):
-                pair, item_path = (olds[index], news[index]), (*path, keys[index])
+                pair, item_location = (olds[index], news[index]), (*location, keys[index])
                 if not is_long or self._are_originals(*pair):
-                    self.add(*pair, item_path)
+                    self.add(*pair, item_location)
                 else:  # The old item may be shared, so it must not be changed in place.
-                    self._set_unless(self._has_same_state(*pair), pair[1], item_path)
+                    self._set_unless(self._has_same_state(*pair), pair[1], item_location)
         else:
             start = 0
         if start < len(news) or not is_continued:
             items = dict(zip(keys[start:], news[start:])) if isinstance(new, dict) else news[start:]
-            self.changes.append(Change("extend" if is_continued else "refill", path, items))
+            self.changes.append(Change("extend" if is_continued else "refill", location, items))
 
-    def _add_tuple(self, old: tuple[Any, ...], new: tuple[Any, ...], path: Path) -> None:
+    def _add_tuple(self, old: tuple[Any, ...], new: tuple[Any, ...], location: Location) -> None:
         """Keep the changes inside a tuple's items, unless the tuple itself must be replaced."""
         start = len(self.changes)
         for index, pair in enumerate(zip(old, new)):
-            self.add(*pair, (*path, index))
-        is_replaced = any(c.kind == "set" and len(c.path) == len(path) + 1 for c in islice(self.changes, start, None))
+            self.add(*pair, (*location, index))
+        is_replaced = any(
+            c.kind == "set" and len(c.location) == len(location) + 1 for c in islice(self.changes, start, None)
+        )
         if is_replaced or len(old) != len(new):
-            self.changes[start:] = [Change("set", path, new)]
+            self.changes[start:] = [Change("set", location, new)]
 
     def _has_same_state(self, old: Any, new: Any) -> bool:
         comparison = _Comparison(self._before, self._after)
@@ -313,14 +240,10 @@ class _Comparison:
         return not comparison.changes
 
     def _is_equal(self, old: Any, new: Any) -> bool:
-        """Compare two values of one type. Those that cannot be read are equal unless one has been replaced."""
-        if is_plain_tensor(old) and is_plain_tensor(new):
-            return _get_format(old) == _get_format(new) and torch.equal(_get_bits(old), _get_bits(new))
-        if isinstance(new, np.ndarray):
-            if (old.shape, old.dtype) != (new.shape, new.dtype):
-                return False
-            is_skipped = new.dtype.hasobject or (self.is_quick and new.size > LARGE)
-            return is_skipped or np.array_equal(old, new, equal_nan=new.dtype.kind in "fc")
+        """Compare two values of one type."""
+        if isinstance(new, np.ndarray) or (is_plain_tensor(old) and is_plain_tensor(new)):
+            has_objects = isinstance(new, np.ndarray) and new.dtype.hasobject
+            return self._has_same_pickle(old, new) if has_objects else has_same_values(old, new)
         if type(new) in GENERATORS:
             return self._has_same_state(*map(GENERATORS[type(new)][0], (old, new)))
         if isinstance(new, _SINGLETONS):
@@ -331,7 +254,14 @@ class _Comparison:
             return self._before.get_keys(old) == self._after.get_keys(new)
         if isinstance(new, _VALUES):
             return bool(old == new) or str(old) == str(new) == "nan"
-        return self._are_originals(old, new)
+        return self._are_originals(old, new) if isinstance(new, Tensor) else self._has_same_pickle(old, new)
+
+    def _has_same_pickle(self, old: Any, new: Any) -> bool:
+        """Compare objects that only they themselves can read. If they refuse, only a replacement is a change."""
+        try:
+            return _pickle(old) == _pickle(new)
+        except Exception:  # Classes refuse in many ways.
+            return self._are_originals(old, new)
 
 
 def _has_mutable_item(items: list[Any]) -> bool:
@@ -343,81 +273,76 @@ def _get_format(tensor: Tensor) -> tuple[Any, ...]:
     return tensor.shape, tensor.dtype, tensor.device
 
 
-def _get_bits(tensor: Tensor) -> Tensor:
-    """Return a tensor's memory as integers, in which a NaN equals itself."""
-    values = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1)
-    return values.view(torch.int32 if tensor.itemsize % 4 == 0 else torch.uint8)
+class _Pickler(pickle.Pickler):
+    """A pickler that describes a tensor by its values. Its own pickle contains an address."""
+
+    def persistent_id(self, value: Any) -> str | None:
+        if not isinstance(value, Tensor):
+            return None
+        return hash_tensors([value])[0] if is_plain_tensor(value) else "tensor"
 
 
-def wrap_tensor(values: Tensor, is_parameter: bool, requires_grad: bool) -> Tensor:
-    """Return a leaf tensor or a parameter with the given values."""
-    return nn.Parameter(values, requires_grad) if is_parameter else values.requires_grad_(requires_grad)
+def _pickle(value: Any) -> bytes:
+    file = io.BytesIO()
+    _Pickler(file).dump(value)
+    return file.getvalue()
 
 
-class Copier:
-    """A function that copies values from one copy of a model, so that they refer to the parts of another."""
+class DeviceCopier(CoreCopier):
+    """The core's copier, for a target that may be on another device. The target also gets its own new closures."""
 
-    def __init__(self, source: ModelCopy, target: ModelCopy) -> None:
-        self._target = target
-        self._memo = {id(part): target.parts[name] for name, part in source.parts.items()}
+    source: ModelCopy
+    target: ModelCopy
 
     def __call__(self, value: Any) -> Any:
-        if id(value) not in self._memo:
-            self._memo[id(value)] = self._copy(value)
-        return self._memo[id(value)]
+        if type(value) is torch.device and value == self.source.device:
+            return self.target.device
+        return self.target.parts[value.name] if type(value) is Part else super().__call__(value)
 
-    def _copy(self, value: Any) -> Any:
-        if type(value) is Part:
-            return self._target.parts[value.name]
-        if is_plain_tensor(value):
-            if is_gpu(value.device):  # Another view's stream owns this memory.
-                value.record_stream(get_current_stream(value.device))
-            result = value.detach().to(value.device if value.is_cpu else self._target.device, copy=True)
-            return wrap_tensor(result, type(value) is nn.Parameter, value.requires_grad and value.is_leaf)
-        if isinstance(value, (np.ndarray, bytearray, *GENERATORS)):
-            return copy.deepcopy(value)
-        if isinstance(value, (set, frozenset)):
-            return type(value)(self._memo.get(id(member), member) for member in list(value))
-        if isinstance(value, tuple):
-            return getattr(value, "_make", type(value))(map(self, value))
-        if inspect.isroutine(value) or isinstance(value, partial):
-            return rebind(value, self._memo)
-        if not isinstance(value, CONTAINERS) and not has_attributes(value):
-            return value
+    def _copy_reference(self, reference: Any) -> Any:
+        if inspect.isroutine(reference):
+            return rebind(reference, self._map_parts())
+        return super()._copy_reference(reference)
 
-        try:
-            result = self._memo[id(value)] = copy.copy(value)
-        except TypeError:  # An open file, for example, which the copies then share.
-            return value
-        if isinstance(value, CONTAINERS):
-            result.clear()
-            self._extend(result, value)
-        elif result is not value:
-            for key, item in get_attributes(value).items():
-                set_attribute(result, key, self(item))
-        return result
+    def _copy_new_tensor(self, tensor: Tensor) -> Tensor:
+        if tensor.is_cpu or tensor.device == self.target.device:
+            return super()._copy_new_tensor(tensor)
+        return clone(tensor, self.target.device)
+
+
+class Copier(DeviceCopier, IndependentCopier):
+    """A copier that applies the changes which `find_changes` has found in its source."""
+
+    def _find_counterpart(self, value: Any) -> None:
+        """Return None, because a `Change` says what to change in place."""
+
+    def _is_indivisible(self, value: Any) -> bool:
+        return has_destructor(value)  # Later changes are made to the copy's attributes, so it needs its own.
+
+    def _copy_items(self, items: Collection[Any], container: Any) -> Any:
+        is_shareable = isinstance(container, CONTAINERS)  # A comparison expects shared items only there.
+        return super()._copy_items(items, container) if is_shareable else list(map(self, items))
 
     def _extend(self, container: Any, items: Any) -> None:
-        is_shared = len(container) + len(items) > LOG_LENGTH
         if isinstance(container, dict):
+            is_shared = is_log([*container.values(), *items.values()])
             for key, item in list(items.items()):
-                container[self(key) if type(key) is Part or id(key) in self._memo else key] = (
-                    item if is_shared else self(item)
-                )
+                key = self(key) if type(key) is Part else key
+                container[key] = item if is_shared else self(item)
         else:
-            container.extend(items if is_shared else map(self, list(items)))
+            container.extend(items if is_log([*container, *items]) else map(self, items))
 
     def apply(self, changes: Iterable[Change]) -> None:
         """Make changes to the target, in place, so that its attributes and hooks keep referring to the same objects."""
-        for kind, path, value in changes:
-            owner, key = self._target.find(path[:-1]), path[-1]
+        for kind, location, value in changes:
+            owner, key = self.target.find(location[:-1]), location[-1]
             if kind == "hooks":
                 self._replace_hooks(owner, value)
             elif kind == "copy":
                 with torch.no_grad():  # Unlike .data, this increments the version.
-                    self._target.get(owner, key).copy_(self(value))
+                    self.target.get(owner, key).copy_(self(value))
             elif kind in ("extend", "refill"):
-                container = self._target.get(owner, key)
+                container = self.target.get(owner, key)
                 if kind == "refill":
                     container.clear()
                 self._extend(container, value)
@@ -430,7 +355,7 @@ class Copier:
 
     def _replace_hooks(self, module: nn.Module, source: nn.Module) -> None:
         removed, added = list_hooks(module), list_hooks(source)
-        for name in _HOOK_TABLES:
+        for name in HOOK_TABLES:
             table = vars(module)[name]
             for key in removed:
                 table.pop(key, None)

@@ -20,25 +20,12 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from ...core.gpu import is_gpu
+from ...core.model_state.attributes import MISSING, Location, get_attributes, is_plain_tensor, set_attribute
 from ...errors import warn
-from .changes import (
-    GENERATORS,
-    MISSING,
-    RESOURCES,
-    Change,
-    Copier,
-    ModelCopy,
-    Part,
-    Path,
-    get_attributes,
-    has_attributes,
-    is_plain_tensor,
-    list_hooks,
-    set_attribute,
-    wrap_tensor,
-)
+from .changes import GENERATORS, RESOURCES, Change, Copier, ModelCopy, Part, has_attributes, list_hooks
 
 Record = dict[str, Any]
 
@@ -63,7 +50,7 @@ def encode(changes: list[Change], source: ModelCopy) -> Record:
         cls = type(value)
         if cls in _JSON_TYPES:
             return value
-        if part := value if cls is Part else source.names.get(id(value)):
+        if part := value if cls is Part else source.keys.get(id(value)):
             return ["part", part.name]
         if is_plain_tensor(value):
             key = (value.shape, value.dtype, value.device, cls is not Tensor, value.requires_grad and value.is_leaf)
@@ -105,14 +92,14 @@ def encode(changes: list[Change], source: ModelCopy) -> Record:
         return ["other", _get_name(value)]
 
     rows = [
-        [kind, list(map(convert, path)), len(list_hooks(value)) if kind == "hooks" else convert(value)]
-        for kind, path, value in changes
+        [kind, list(map(convert, location)), len(list_hooks(value)) if kind == "hooks" else convert(value)]
+        for kind, location, value in changes
     ]
     with torch.no_grad():
         stacks = [torch.stack(tensors).cpu() for _, tensors in groups.values()]
     # A tensor that was on the model's device follows the model to another one.
     flags = [[device == source.device or device.type != "cpu", *others] for _, _, device, *others in groups]
-    return {"changes": json.dumps(rows), "tensors": stacks, "flags": flags}
+    return {"changes": json.dumps(rows), "tensors": stacks, "flags": flags, "device": str(source.device)}
 
 
 def _get_name(value: Any) -> str:
@@ -126,16 +113,16 @@ def apply_record(record: Record, target: ModelCopy, get_example: Callable[[], Mo
     copier = Copier(target, target)
     changes = []  # The copier knows values by their id, so they must stay alive.
     for kind, keys, node in json.loads(record["changes"]):
-        path = tuple(decoder.decode_key(key) for key in keys)
+        location = tuple(decoder.decode_key(key) for key in keys)
         if kind == "hooks":
-            decoder.copy_hooks(path, node)
+            decoder.copy_hooks(location, node)
             continue
-        value = decoder.decode(node, path)
-        location = path if kind in ("extend", "refill", "copy") else path[:-1]
-        if value is MISSING or target.find(location) is MISSING:
-            decoder.lost.append(path)
+        value = decoder.decode(node, location)
+        changed = location if kind in ("extend", "refill", "copy") else location[:-1]
+        if value is MISSING or target.find(changed) is MISSING:
+            decoder.lost.append(location)
         else:
-            changes.append(Change(kind, path, value))
+            changes.append(Change(kind, location, value))
             copier.apply(changes[-1:])
     if decoder.lost:
         name = ".".join(decoder.lost[0][:2]).lstrip(".")
@@ -146,30 +133,35 @@ def apply_record(record: Record, target: ModelCopy, get_example: Callable[[], Mo
         )
 
 
+def _wrap_tensor(values: Tensor, is_parameter: bool, requires_grad: bool) -> Tensor:
+    return nn.Parameter(values, requires_grad) if is_parameter else values.requires_grad_(requires_grad)
+
+
 class _Decoder:
-    """The reader of one record. ``lost`` collects the paths of the values that it cannot rebuild."""
+    """The reader of one record. ``lost`` collects the locations of the values that it cannot rebuild."""
 
     def __init__(self, record: Record, target: ModelCopy, get_example: Callable[[], ModelCopy]) -> None:
-        self.lost: list[Path] = []
+        self.lost: list[Location] = []
         self._target = target
         self._get_example = get_example
+        self._source_device = record.get("device")
         self._tensors = []
         for stack, (is_on_device, *flags) in zip(record["tensors"], record["flags"]):
             tensors = stack.to(target.device if is_on_device else "cpu", copy=True).unbind()
-            self._tensors.append(iter([wrap_tensor(t.detach(), *flags) for t in tensors] if any(flags) else tensors))
+            self._tensors.append(iter([_wrap_tensor(t.detach(), *flags) for t in tensors] if any(flags) else tensors))
 
     def decode_key(self, node: Any) -> Any:
         return Part(node[1]) if isinstance(node, list) and node[0] == "part" else self.decode(node, ("",))
 
-    def copy_hooks(self, path: Path, count: int) -> None:
+    def copy_hooks(self, location: Location, count: int) -> None:
         example = self._get_example()
-        module = example.modules.get(path[0])
+        module = example.modules.get(location[0])
         if module is not None and len(list_hooks(module)) == count:
-            Copier(example, self._target).apply([Change("hooks", path, module)])
+            Copier(example, self._target).apply([Change("hooks", location, module)])
         else:
-            self.lost.append(path)
+            self.lost.append(location)
 
-    def decode(self, node: Any, path: Path) -> Any:
+    def decode(self, node: Any, location: Location) -> Any:
         """Return the value of a node, or `MISSING`."""
         match node:
             case ["tensor", index]:
@@ -179,44 +171,46 @@ class _Decoder:
             case ["array", dtype, shape, data, is_scalar]:
                 array = np.frombuffer(bytearray(b64decode(data)), dtype).reshape(shape)
                 return array[()] if is_scalar else array
+            case ["text", "device", text] if text == self._source_device or is_gpu(torch.device(text)):
+                return self._target.device  # Like the tensors, it follows the model.
             case ["text", name, text]:
                 return getattr(_TEXT_TYPES[name], "fromisoformat", _TEXT_TYPES[name])(text)
             case ["dtype", name]:
                 return next(value for key, value in vars(torch).items() if key == name and type(value) is torch.dtype)
             case ["items", name, nodes, maxlen]:
-                items = [self._decode_item(item, (*path, index)) for index, item in enumerate(nodes)]
+                items = [self._decode_item(item, (*location, index)) for index, item in enumerate(nodes)]
                 if name == "deque":
                     return deque(items, maxlen)
-                return _SEQUENCES[name](items) if name in _SEQUENCES else self._imitate("items", name, items, path)
+                return _SEQUENCES[name](items) if name in _SEQUENCES else self._imitate("items", name, items, location)
             case ["dict", name, pairs, factory]:
                 entries = {}
                 for key_node, item in pairs:  # Tensors must be read in the order in which they were written.
-                    key = self._decode_item(key_node, path)
-                    entries[key] = self._decode_item(item, (*path, key))
+                    key = self._decode_item(key_node, location)
+                    entries[key] = self._decode_item(item, (*location, key))
                 if name == "defaultdict" and factory in _FACTORIES:
                     return defaultdict(_FACTORIES[factory], entries)
-                return _MAPPINGS[name](entries) if name in _MAPPINGS else self._imitate("dict", name, entries, path)
+                return _MAPPINGS[name](entries) if name in _MAPPINGS else self._imitate("dict", name, entries, location)
             case ["object", name, nodes]:
-                attributes = {key: self.decode(item, (*path, key)) for key, item in nodes.items()}
-                return self._imitate("object", name, attributes, path)
+                attributes = {key: self.decode(item, (*location, key)) for key, item in nodes.items()}
+                return self._imitate("object", name, attributes, location)
             case ["enum" | "generator" as tag, name, state]:
-                return self._imitate(tag, name, self.decode(state, path), path)
+                return self._imitate(tag, name, self.decode(state, location), location)
             case ["other", name]:
-                example = self._find_example(name, path)
+                example = self._find_example(name, location)
                 if not callable(example) and not isinstance(example, (Tensor, *RESOURCES)):
-                    self.lost.append(path)  # It has the value of the example's batch at best.
+                    self.lost.append(location)  # It has the value of the example's batch at best.
                 return example
         return node
 
-    def _decode_item(self, node: Any, path: Path) -> Any:
-        if (value := self.decode(node, path)) is not MISSING:
+    def _decode_item(self, node: Any, location: Location) -> Any:
+        if (value := self.decode(node, location)) is not MISSING:
             return value
-        self.lost.append(path)
+        self.lost.append(location)
         return None
 
-    def _imitate(self, tag: str, name: str, contents: Any, path: Path) -> Any:
-        """Return a value with the decoded contents and the class that the example has at a path, or `MISSING`."""
-        if (example := self._find_example(name, path)) is MISSING:
+    def _imitate(self, tag: str, name: str, contents: Any, location: Location) -> Any:
+        """Return a value with the decoded contents and the class that the example has at a location, or `MISSING`."""
+        if (example := self._find_example(name, location)) is MISSING:
             return MISSING
         match tag:
             case "enum":
@@ -232,16 +226,16 @@ class _Decoder:
             case "object":
                 for key, value in contents.items():
                     if value is MISSING:
-                        self.lost.append(path)
+                        self.lost.append(location)
                     else:
                         set_attribute(example, key, value)
         return example
 
-    def _find_example(self, name: str, path: Path) -> Any:
-        """Return a copy of the example's value at a path, if it has this name. An item stands for the later ones."""
+    def _find_example(self, name: str, location: Location) -> Any:
+        """Return a copy of the example's value at a location, if it has this name. An item stands for later ones."""
         example = self._get_example()
-        value = example.parts.get(path[0], MISSING)
-        for key in path[1:]:
+        value = example.parts.get(location[0], MISSING)
+        for key in location[1:]:
             owner, value = value, example.get(value, key)
             if value is MISSING and isinstance(owner, (list, deque, dict)) and owner:
                 value = next(reversed(owner.values() if isinstance(owner, dict) else owner))

@@ -166,7 +166,7 @@ def find_unused(model: nn.Module, loss: Tensor) -> list[str]:
     return [name for name, parameter in model.named_parameters() if parameter.requires_grad and parameter not in used]
 
 
-def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
+def check_score(task: Task, model: nn.Module, batch_size: int, has_state: bool = False) -> None:
     """Evaluate a copy of the model on one test batch of each size that evaluation will use.
 
     Later evaluations report errors as NaN scores, so that they never lose a trained model.
@@ -175,6 +175,7 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
         task: The task that provides the test data and the metric.
         model: The initial model.
         batch_size: Approximate number of samples per test batch.
+        has_state: As in `score`. Such a model need not accept a smaller last batch.
 
     Raises:
         ArgumentError: If the accuracy is not a fraction between 0 and 1.
@@ -183,9 +184,10 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
     model_copy = copy_model(model, lazy_clone)
     metric = "loss" if task.accuracy is None else "accuracy"
 
-    test_batches = split_test_set(task, batch_size)
+    test_batches = split_test_set(task, batch_size, is_exact=has_state)
     first, last = test_batches[0], test_batches[-1]
-    for indices in [first] if len(first) == len(last) else [first, last]:
+    is_last_optional = has_state and not task.test._batch_sizes
+    for indices in [first] if len(first) == len(last) or is_last_optional else [first, last]:
         batch, count = load_test_batch(task, indices, device)
         with _trial_call(f"the {metric} of {count} test samples", batch, device), eval_mode(model_copy):
             score_batch(task, model_copy, batch)

@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ...core.model_state.attributes import ModelCopy
+from ...core.model_state.changes import ChangeDetector
 from ...errors import ignore_warnings
 from ...host.process_state import preserve_global_state
 from ...runtime.gpu.formats import apply_formats
@@ -37,16 +39,19 @@ def probe_model(plan: Plan) -> Traits:
     has_threads = plan.method.threads > 1
     has_compiled_blocks = any(map(is_compiled, plan.model.modules()))
     is_random = False
+    has_state = False
     reassigned: set[str] = set()
     resized: set[str] = set()
 
     def observe_loss(module: nn.Module, data: Any) -> Tensor:
-        nonlocal is_random
+        nonlocal is_random, has_state
         before = _get_rng_state(device)
         disable_flattening(module)
         originals = [(name, parameter, parameter.data) for name, parameter in module.named_parameters()]
         buffers = [(name, buffer, buffer.shape) for name, buffer in module.named_buffers()]
+        detector = ChangeDetector(ModelCopy(module))
         loss = loss_function(module, data)
+        has_state = bool(detector.find_changes())
         resized.update(name for name, buffer, shape in buffers if buffer.shape != shape)
         reassigned.update(name for name, parameter, original in originals if not is_alias(parameter, original))
         is_random = _get_rng_state(device) != before
@@ -57,7 +62,10 @@ def probe_model(plan: Plan) -> Traits:
             torch.set_num_threads(1)
         is_stashed = getattr(plan.method, "weights", "live") == "stashed"
         loss_state = _get_loss_state(plan)
-        model, loss = try_loss(observe_loss, plan.model, plan.load_trial_batch(device), stashed=is_stashed)
+        rng_state = _get_rng_state(device)
+        batch = plan.load_trial_batch(device)
+        is_loading_random = _get_rng_state(device) != rng_state
+        model, loss = try_loss(observe_loss, plan.model, batch, stashed=is_stashed)
         has_stateful_loss = not loss_state.items() <= _get_loss_state(plan).items()
         initial_loss = float(loss.detach())
         unused = find_unused(model, loss)
@@ -70,7 +78,7 @@ def probe_model(plan: Plan) -> Traits:
         copies = dict(model.named_parameters())
         sparse = [name for name, p in copies.items() if p.grad is not None and p.grad.is_sparse]
         modified = {name for name, p in plan.model.named_parameters() if address(p) != address(copies[name])}
-        del model, loss, nodes, copies
+        del batch, model, loss, nodes, copies
 
         suspects = _find_side_channels(plan)
         is_shared = has_threads and suspects and _do_passes_interfere(plan, list(suspects))
@@ -79,6 +87,8 @@ def probe_model(plan: Plan) -> Traits:
         unused=tuple(unused),
         sparse=tuple(sparse),
         constant=frozenset(frozen - modified),
+        only_loading_is_random=is_loading_random and not is_random,
+        has_state=has_state,
         rewinds_rng=rewinds_rng,
         shared_hooks=tuple(suspects.values()) if is_shared else (),
         collects_features=collects_features,

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from ...errors import ArgumentError
 from ...runtime.gpu.formats import Loss
 from ...weights.copying import is_alias
+from ...weights.hooks import mark_own_hook
 from ...weights.memory import is_compatible
 
 
@@ -92,7 +93,7 @@ class ReassignmentGuard:
         if not self._watched:
             for module in model.modules():
                 if not isinstance(module, torch.jit.ScriptModule):
-                    module.register_forward_pre_hook(lambda *_: self._record_moves(), prepend=True)
+                    module.register_forward_pre_hook(mark_own_hook(lambda *_: self._record_moves()), prepend=True)
         self._watched.setdefault(parameter)
 
     def _record_moves(self) -> None:

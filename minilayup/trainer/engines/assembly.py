@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from ...core.checkpointing import RewindGuard
 from ...runtime.comm.collectives import Collectives
 from ...runtime.comm.links import as_network
 from ...runtime.comm.transport import LinkTransport, Transport
@@ -71,6 +72,7 @@ class Assembly:
     ) -> None:
         memory = memory or Memory()
         self._plan = plan
+        self._processes = 1 if meeting is Collectives else plan.method.workers
         self._network = as_network(clock, plan.link)
         self._gpu_state = GPUState(in_order=plan.method.exchange_rule().in_order)
 
@@ -150,8 +152,18 @@ class Assembly:
         tracked.attach(view.module, plan.traits.resized)
         guard.record_slots(view.module)  # Before the view gets a thread's state, which can replace buffers.
         disable_flattening(view.module)  # Unlike in the core, a copy of the module gets the real method again.
+        if self._needs_rewind_guard():
+            view.rewind_guard = RewindGuard(replica.device)
         self._gpu_state.views[view] = None
         return view
+
+    def _needs_rewind_guard(self) -> bool:
+        """Return whether several threads of this process compute at the same time, and so share the RNG."""
+        plan = self._plan
+        if plan.traits.only_loading_is_random:
+            return False  # The guard would mistake the dataset's random numbers for the model's.
+        is_concurrent = isinstance(self.run.clock, RealClock) and plan.traits.is_thread_safe
+        return is_concurrent and plan.method.threads > self._processes
 
     def _run_example(self) -> ModelCopy:
         """Return the state of a copy of the model after a trial batch, which has the objects that a pass creates."""

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ...runtime.view import View
+from ...weights.hooks import mark_own_hook
 from ...weights.memory import find_function, trim_heap
 from ...weights.replica import trainable
 from .virtual_observer import VirtualObserver
@@ -38,7 +39,7 @@ class CrowdedObserver(VirtualObserver):
         self._computed[view] = set()
         _, module, _ = next(trainable(view.module, view.replica.layer_spec))
         if type(module) in LINEAR_LAYERS and view.layers[0].index == 0:
-            module.register_forward_hook(partial(self._watch_output, view))
+            module.register_forward_hook(mark_own_hook(partial(self._watch_output, view)))
         return super().on_view_created(view)
 
     def _watch_output(self, view: View, module: nn.Module, inputs: tuple[Any, ...], output: Tensor) -> None:

@@ -15,7 +15,8 @@ the batches of all ranks. Each batch is weighted by its number of indices, even 
 
 Other test data of a custom task are evaluated at the training batch size. To save time, a model with over 32 MiB of
 weights and far smaller activations gets larger batches. That requires test data in tensors, and a metric from
-``tasks.classification_*``.
+``tasks.classification_*``. A model whose forward pass changes its attributes, such as a hidden state, always gets
+batches of exactly the training size, and a smaller last one if it accepts that.
 """
 
 import math
@@ -425,10 +426,13 @@ class Evaluator:
     def _score(self, model: nn.Module) -> float:
         """Return a model's test score, or NaN on failure so that an evaluation error never loses a trained model."""
         run = self.run
-        batch_size = eval_batch_size(run.task, run.budget.batch_size // run.plan.micro_batches)
+        traits = run.plan.traits
+        batch_size = traits.eval_batch_size or eval_batch_size(
+            run.task, run.budget.batch_size // run.plan.micro_batches
+        )
         try:
             with preserve_global_state([self._device]):
-                return score(model, run.task, run.plan.traits.eval_batch_size or batch_size)
+                return score(model, run.task, batch_size, traits.has_state)
         except Exception as error:
             self.unscored = self.unscored or f"{type(error).__name__}: {error}"
             if run.budget.target is not None:

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from ...data.batches import count_samples, describe_batch, to_device
-from ...errors import ArgumentError
+from ...errors import ArgumentError, warn
 from ...task import Task
 from ...weights.modes import get_modes, set_modes
 from ...weights.replica import device_of
@@ -30,7 +30,7 @@ def is_target_met(score: float, target: float, is_accuracy: bool) -> bool:
     return bool(score >= target * (1 - 1e-6) if is_accuracy else score <= target)
 
 
-def split_indices(rows: int, size: int) -> list[Tensor]:
+def split_indices(rows: int, size: int, is_exact: bool = False) -> list[Tensor]:
     """Split the indices of a dataset into batches whose sizes differ by at most one.
 
     Samples are assigned at random with a fixed seed, so that a dataset sorted by length or class still gives
@@ -39,20 +39,21 @@ def split_indices(rows: int, size: int) -> list[Tensor]:
     Args:
         rows: Number of samples in the dataset.
         size: Approximate batch size.
+        is_exact: Whether all batches but the last have exactly ``size`` samples instead.
 
     Returns:
         One sorted int64 tensor of sample indices per batch.
     """
     order = torch.randperm(rows, generator=torch.Generator().manual_seed(0))
-    batches = order.tensor_split(max(1, round(rows / size)))
+    batches = order.split(size) if is_exact else order.tensor_split(max(1, round(rows / size)))
     return [indices.sort().values for indices in batches]
 
 
-def split_test_set(task: Task, size: int) -> Sequence[Tensor]:
+def split_test_set(task: Task, size: int, is_exact: bool = False) -> Sequence[Tensor]:
     """Return the indices of a test loader's own batches, or of batches of about ``size`` samples for other data."""
     if task.test._batch_sizes:
         return torch.split(torch.arange(len(task.test)), task.test._batch_sizes)
-    return split_indices(len(task.test), size)
+    return split_indices(len(task.test), size, is_exact)
 
 
 def load_test_batch(task: Task, indices: Tensor, device: torch.device) -> tuple[Any, int]:
@@ -72,18 +73,26 @@ def load_test_batch(task: Task, indices: Tensor, device: torch.device) -> tuple[
         ) from None
 
 
-def score(model: nn.Module, task: Task, size: int) -> float:
+def score(model: nn.Module, task: Task, size: int, has_state: bool = False) -> float:
     """Compute a model's test accuracy, or its test loss if the task defines no accuracy.
 
-    The model runs in evaluation mode on the batches of `split_test_set`. Each batch is weighted by its size.
+    The model runs in evaluation mode on the batches of `split_test_set`. Each batch is weighted by its size. A model
+    that ``has_state`` may carry one hidden state per sample from training, so its batches have exactly ``size``
+    samples. If it rejects the smaller last batch, that batch is left out.
     """
     device = device_of(model)
     total = 0.0
     samples = 0
     with eval_mode(model):
-        for indices in split_test_set(task, size):
+        for indices in split_test_set(task, size, is_exact=has_state):
             batch, count = load_test_batch(task, indices, device)
-            total += count * score_batch(task, model, batch)
+            try:
+                total += count * score_batch(task, model, batch)
+            except RuntimeError as error:
+                if not (has_state and samples and count < size) or task.test._batch_sizes:
+                    raise
+                warn(f"The scores leave out the last {count} test samples, because the model needs {size}: {error}")
+                break
             samples += count
     return total / samples
 

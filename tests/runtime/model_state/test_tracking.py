@@ -1,6 +1,7 @@
 """The result, each evaluation and each checkpoint have the model state of the lowest surviving worker."""
 
 import copy
+import itertools
 import multiprocessing
 import os
 import signal
@@ -190,25 +191,26 @@ def test_evaluation_does_not_see_a_forward_pass_in_flight(method):
 
 def test_evaluation_waits_for_a_forward_pass_on_the_real_clock(monkeypatch):
     is_read, is_inside = threading.Event(), threading.Event()
-    find_changes = tracking.find_changes
+    read_state = tracking.ThreadState.read
+    passes = itertools.count()
 
-    def observe(*arguments):
-        changes = find_changes(*arguments)
-        if is_inside.is_set() and threading.current_thread() is threading.main_thread():
+    def observe(state):
+        if is_inside.is_set():
             is_read.set()
-        return changes
+        return read_state(state)
 
     def wait():
         if threading.current_thread().name.endswith("-0"):
-            is_inside.set()
-            assert is_read.wait(60)
+            if next(passes) == 1:  # Only the first pass leaves the state in `saved` as well.
+                is_inside.set()
+                assert is_read.wait(60)
         elif threading.current_thread() is not threading.main_thread():
             assert is_inside.wait(60)
 
-    monkeypatch.setattr(tracking, "find_changes", observe)
+    monkeypatch.setattr(tracking.ThreadState, "read", observe)
     seen = []
     task = make_task(Toggled, lambda model, batch: toggle(model, batch, wait), accuracy=observe_in(seen))
-    train(task, lu.LayUp(2), engine="threads")
+    train(task, lu.LayUp(2), engine="threads", evaluate_every=3 * BATCH)
     assert set(seen) == {(False, 0)}
 
 

@@ -1,0 +1,139 @@
+"""The `View` that `train` uses, which is also right for unusual models. You can skip this file."""
+
+import copy
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from .checkpointing import RewindGuard, Turns
+from .gpu import GPUView
+from .model_state.attributes import ModelCopy
+from .model_state.averaging import ThreadStates, average_replicas
+from .model_state.tracking import ThreadState, ViewState
+from .replica import Replica
+from .threads import ThreadGroup
+from .view import View
+
+
+class Guards:
+    """What the guarded views of one run share.
+
+    Attributes:
+        model: The user's model.
+        turns: The turns that the threads take for activation checkpointing.
+    """
+
+    def __init__(self, model: nn.Module, threads: ThreadGroup) -> None:
+        self.model = model
+        self.turns = Turns(threads.lock)
+        self._states: dict[Replica, ThreadStates] = {}
+        self._is_finished = False
+
+    @contextmanager
+    def training(self, threads: int) -> Iterator[None]:
+        """Enclose the time in which a number of threads train."""
+        if threads == 1:
+            self.turns.skip()
+        yield
+        self._is_finished = True
+
+    def average(self, replicas: Sequence[Replica]) -> nn.Module:
+        """Return the result of `average_replicas`."""
+        return average_replicas(replicas, self._states, self._is_finished)
+
+    def get_state(self, replica: Replica) -> ThreadState:
+        """Return the calling thread's model state for a replica."""
+        states = self._states.setdefault(replica, {})
+        name = threading.current_thread().name
+        if name not in states:
+            states[name] = ThreadState(partial(_copy_attributes, replica.module))
+        return states[name]
+
+
+class _Slot(NamedTuple):
+    """The place where a parameter must stay. For a trainable one, that includes its memory address."""
+
+    module: nn.Module
+    name: str
+    parameter: nn.Parameter
+    address: int | None
+
+
+class GuardedView(View):
+    """A `View` that keeps the model's attributes and gradient hooks, and supports activation checkpointing.
+
+    The arguments after ``guards`` are those of `View`.
+    """
+
+    def __init__(self, guards: Guards, *args: Any) -> None:
+        super().__init__(*args)
+        self._guards = guards
+        self._rewind_guard = RewindGuard(self.layers[0].flat.device)
+        self._slots = _list_slots(self.module)
+        _copy_gradient_hooks(guards.model, self.module)
+        _disable_flattening(self.module)
+        self._state = ViewState(ModelCopy(self.module))
+
+    def forward(self, batch: Any) -> Tensor:
+        state = self._guards.get_state(self.replica)
+        forward = partial(state.run_forward, self._state, partial(super().forward, batch))
+        turns = self._guards.turns
+        with turns.lock:
+            loss = forward() if turns.have_ended or turns.are_permanent else turns.decide(forward)
+        _check_slots(self._slots)
+        return loss
+
+    def backward(self, loss: Tensor) -> None:
+        turns = self._guards.turns
+        with self._rewind_guard if turns.have_ended else turns.lock:
+            super().backward(loss)
+
+
+class GuardedGPUView(GPUView, GuardedView):
+    """A `GuardedView` on a GPU. Its arguments are the two streams of `GPUView`, and then those of `GuardedView`."""
+
+
+def _copy_attributes(module: nn.Module) -> ModelCopy:
+    """Return a copy of a module that shares its parameters and buffers."""
+    shared = {id(tensor): tensor for tensor in (*module.parameters(), *module.buffers())}
+    return ModelCopy(copy.deepcopy(module, memo=shared))
+
+
+def _copy_gradient_hooks(model: nn.Module, module: nn.Module) -> None:
+    """Give a copy of a model the hooks from ``Tensor.register_hook``, which ``deepcopy`` omits."""
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and parameter._backward_hooks:
+            for hook in parameter._backward_hooks.values():
+                module.get_parameter(name).register_hook(hook)
+
+
+def _disable_flattening(model: nn.Module) -> None:
+    """Make ``flatten_parameters()`` do nothing. With cuDNN, it would move an RNN's weights out of the replica."""
+    for module in model.modules():
+        if isinstance(module, nn.RNNBase):
+            vars(module)["flatten_parameters"] = nullcontext  # Unlike a lambda, this can be pickled.
+
+
+def _list_slots(model: nn.Module) -> list[_Slot]:
+    slots = []
+    for module in model.modules():
+        for name, parameter in module.named_parameters(recurse=False):
+            address = parameter.data_ptr() if parameter.requires_grad else None
+            slots.append(_Slot(module, name, parameter, address))
+    return slots
+
+
+def _check_slots(slots: list[_Slot]) -> None:
+    """Check that a forward pass has left the parameters in the replica, where the updates go."""
+    for module, name, parameter, address in slots:
+        is_replaced = module._parameters.get(name) is not parameter
+        has_moved = address is not None and parameter.data_ptr() != address
+        if is_replaced or has_moved:
+            raise RuntimeError(
+                f"The forward pass moved {type(module).__name__}.{name} out of the replica's memory, so its new "
+                "values are lost. Change it in place, with .data.copy_(), instead of assigning to it."
+            )

@@ -1,0 +1,228 @@
+"""The objects that a model's attributes refer to, and how they correspond between copies of that model."""
+
+import copyreg
+import weakref
+from collections import defaultdict, deque
+from collections.abc import Callable, Container, Iterator
+from enum import Enum, auto
+from functools import cached_property, lru_cache, partial
+from logging import Logger
+from numbers import Number
+from pathlib import PurePath
+from types import BuiltinFunctionType, MethodType, ModuleType, NoneType, SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, UntypedStorage, nn
+
+Attribute = tuple[str, str]  # The name of a module, and that of one of its attributes.
+Location = tuple[Any, ...]  # An attribute, followed by the indices, keys and names that lead to an object inside it.
+
+MISSING: Any = object()  # The value of an attribute that does not exist.
+LARGE_BYTES = 2**20  # Larger tensors and arrays take too long to copy for every batch.
+
+# Returns the names in the __slots__ of a class and its bases.
+list_slots: Callable[[type], list[str]] = lru_cache(maxsize=1024)(copyreg._slotnames)  # type: ignore[attr-defined]
+
+# Each view has its own parameters, and its own versions of these methods.
+NOT_STATE = {"_parameters", "forward", "flatten_parameters", "_compiled_call_impl"}
+
+
+class Kind(Enum):
+    """The kinds of object that an attribute can refer to."""
+
+    CONSTANT = auto()  # A number or a string, for example, which all copies of a model share.
+    REFERENCE = auto()  # A function or a weak reference. It cannot change, but may refer to one copy of the model.
+    GROUP = auto()  # A tuple, a bound method or a partial. It cannot change, but its members can.
+    CONTAINER = auto()  # A list, deque, set or dict.
+    OBJECT = auto()  # An object that consists of its attributes, such as a dataclass.
+    TENSOR = auto()
+    ARRAY = auto()  # From NumPy.
+    OPAQUE = auto()  # An object whose state Python cannot see, such as a file or a random generator.
+
+
+def classify(value: Any) -> Kind:
+    """Return the kind of a value."""
+    cls: Any = type(value)
+    kind = _classify_class(cls)
+    if kind is Kind.TENSOR and not is_plain_tensor(value):
+        return Kind.OPAQUE
+    return kind
+
+
+@lru_cache(maxsize=1024)
+def _classify_class(cls: Any) -> Kind:
+    if issubclass(cls, (NoneType, Number, str, bytes, range, Enum, PurePath)):
+        return Kind.CONSTANT
+    if issubclass(cls, (type, ModuleType, Logger, torch.dtype, torch.device, torch.Size)):
+        return Kind.CONSTANT
+    if issubclass(cls, (frozenset, weakref.ref, *weakref.ProxyTypes)):
+        return Kind.REFERENCE
+    if issubclass(cls, tuple) or cls in (frozendict, MethodType, partial):
+        return Kind.GROUP
+    if issubclass(cls, (list, deque, set, dict)):
+        return Kind.CONTAINER
+    if issubclass(cls, Tensor):
+        return Kind.TENSOR
+    if (cls.__module__, cls.__name__) == ("numpy", "ndarray"):
+        return Kind.ARRAY
+
+    bases = set(cls.__mro__) - {object, SimpleNamespace}
+    is_written_in_c = any(isinstance(vars(base).get("__new__"), BuiltinFunctionType) for base in bases)
+    if not is_written_in_c and (cls.__dictoffset__ or list_slots(cls)):
+        return Kind.OBJECT
+    return Kind.REFERENCE if issubclass(cls, Callable) else Kind.OPAQUE  # type: ignore[arg-type]
+
+
+def is_plain_tensor(value: Any) -> bool:
+    """Return whether a value is an ordinary dense tensor. One that a pass has stored inside ``vmap`` cannot be read."""
+    if type(value) not in (Tensor, nn.Parameter) or torch._C._functorch.is_functorch_wrapped_tensor(value):
+        return False
+    return value.layout == torch.strided and not (value.is_quantized or value.is_meta or value.is_nested)
+
+
+def get_attributes(owner: Any) -> dict[str, Any]:
+    """Return a new dict with an object's attributes, including those in ``__slots__``."""
+    attributes = dict(vars(owner)) if type(owner).__dictoffset__ else {}
+    for name in list_slots(type(owner)):
+        if hasattr(owner, name):
+            attributes[name] = getattr(owner, name)
+    return attributes
+
+
+def set_attribute(owner: Any, name: str, value: Any) -> None:
+    """Set an attribute without calling the code of the object's class."""
+    if name in list_slots(type(owner)):
+        object.__setattr__(owner, name, value)
+    else:
+        vars(owner)[name] = value
+
+
+def get_members(value: Any) -> dict[Any, Any]:
+    """Return the values directly inside a value, under keys that are the same in every copy of the model."""
+    kind = classify(value)
+    if kind is Kind.OBJECT:
+        return get_attributes(value)
+    if kind is Kind.GROUP:
+        return dict(enumerate(split_group(value)))
+    if kind is not Kind.CONTAINER:
+        return {}
+
+    members: dict[Any, Any] = get_attributes(value)  # A subclass can have attributes too.
+    if isinstance(value, dict):
+        members.update(enumerate(list(dict.values(value))))
+    elif not isinstance(value, set):  # Two copies of a set can differ in their order.
+        members.update(enumerate(list(value)))
+    return members
+
+
+def split_group(group: Any) -> list[Any]:
+    """Return the members of a `Kind.GROUP`."""
+    if isinstance(group, MethodType):
+        return [group.__func__, group.__self__]
+    if isinstance(group, partial):
+        return [group.func, group.args, group.keywords]
+    return list(group.values() if isinstance(group, frozendict) else group)
+
+
+def rebuild_group(group: Any, members: list[Any]) -> Any:
+    """Return a `Kind.GROUP` like the given one, but with other members."""
+    if isinstance(group, MethodType):
+        return MethodType(*members)
+    if isinstance(group, partial):
+        function, args, keywords = members
+        return partial(function, *args, **keywords)
+    if isinstance(group, frozendict):
+        return frozendict(zip(group, members))
+    if hasattr(type(group), "n_fields"):  # A tuple that is written in C, such as the result of Tensor.max().
+        return type(group)(members)
+    return tuple.__new__(type(group), members)
+
+
+class ModelCopy:
+    """A copy of a model, with the objects that it had before any pass. Create it before the first pass.
+
+    Attributes:
+        model: The model.
+        modules: The modules whose attributes are visible to Python, by name.
+        parts: All modules, parameters and buffers, by name.
+        names: The name of each part, by its ``id``.
+        originals: The parts and the objects inside the attributes, by their location, which for a part is its name.
+        locations: The location of each original, by its ``id``.
+        holders: The ids of the originals that had other originals as their members.
+        storages: The storages that the original tensors had, apart from the parts.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = model
+        self.modules: dict[str, nn.Module] = {}
+        for name, module in model.named_modules():
+            is_wrapper = isinstance(module, torch.jit.ScriptModule) or "_orig_mod" in module._modules
+            if not is_wrapper:
+                self.modules[name] = module
+        self.parts: dict[str, Any] = dict([*model.named_modules(), *model.named_parameters(), *model.named_buffers()])
+        self.names = {id(part): name for name, part in self.parts.items()}
+
+        self.originals: dict[Location, Any] = {(name,): part for name, part in self.parts.items()}
+        self.locations = {id(part): location for location, part in self.originals.items()}
+        for attribute, value in self.get_values().items():
+            for keys, member in walk(value, known=self.locations):
+                if id(member) not in self.locations:
+                    self.originals[attribute + keys] = member
+                    self.locations[id(member)] = attribute + keys
+
+        self.holders: set[int] = set()
+        self.storages: set[UntypedStorage] = set()
+        for value in self.originals.values():
+            if id(value) in self.names:
+                continue
+            if classify(value) is Kind.TENSOR:
+                self.storages.add(value.untyped_storage())
+            elif not self.locations.keys().isdisjoint(map(id, get_members(value).values())):
+                self.holders.add(id(value))
+
+    def get_values(self) -> dict[Attribute, Any]:
+        """Return the current value of each attribute."""
+        values = {}
+        for name, module in self.modules.items():
+            for key in sorted(vars(module).keys() - NOT_STATE):
+                values[name, key] = vars(module)[key]
+        return values
+
+    def find_base(self, tensor: Tensor) -> str | None:
+        """Return the name of the parameter or buffer whose memory a tensor uses, as ``weight.T`` does, or None."""
+        for name in self._names_by_storage.get(tensor.untyped_storage(), []):
+            base = self.parts[name]
+            is_inside = 0 <= tensor.storage_offset() - base.storage_offset() < base.numel()
+            if is_inside and tensor.dtype == base.dtype and tensor.untyped_storage() is base.untyped_storage():
+                return name
+        return None
+
+    @cached_property
+    def _names_by_storage(self) -> dict[UntypedStorage, list[str]]:
+        names = defaultdict(list)
+        for name, part in self.parts.items():
+            if is_plain_tensor(part):
+                names[part.untyped_storage()].append(name)
+        return names
+
+
+def walk(value: Any, known: Container[int]) -> Iterator[tuple[Location, Any]]:
+    """Yield a value and each object inside it, with the keys that lead there. Constants are left out.
+
+    Args:
+        value: The value to search.
+        known: The ids of objects that are yielded, but not searched.
+    """
+    pending: deque[tuple[Location, Any]] = deque([((), value)])
+    seen = set()
+    while pending:
+        keys, value = pending.popleft()
+        if id(value) in seen or classify(value) is Kind.CONSTANT:
+            continue
+        seen.add(id(value))
+        members = {} if id(value) in known else get_members(value)
+        for key, member in members.items():
+            if classify(member) is not Kind.CONSTANT:
+                pending.append(((*keys, key), member))
+        yield keys, value
