@@ -9,9 +9,9 @@
     batches = zip(inputs.split(64), labels.split(64))
     trained = core.train(model, loss, batches, core.layup, workers=2, devices=["cuda:0", "cuda:1"])
 
-A *worker* trains on its share of the batches, in a thread. A *replica* is one copy of the weights, divided into
-*layers*. A *view* is a module that computes the gradients of one batch with the weights of a replica. A *method*
-decides what happens to each layer's gradients, and uses the operations of a *run* to do it.
+A *worker* trains on its share of the batches, in one thread or, in PD-ASGD, in several. A *replica* is one copy of the
+weights, divided into *layers*. A *view* is a module that computes the gradients of one batch with the weights of a
+replica. A *method* decides what happens to each layer's gradients, and uses the operations of a *run* to do it.
 
 Read the files in this order:
 
@@ -24,8 +24,9 @@ Read the files in this order:
 
 You can skip the other files, which deal with wrong arguments and unusual models.
 
-This folder can be copied into another project. `minilayup.train` calls the same method functions with a larger ``run``.
-Short methods such as ``_allocate`` and ``_create_stream`` are separate only so that its subclasses can override them.
+This folder can be copied into another project. `minilayup.train` passes its own run, which has more features, to the
+same four functions. Short helpers such as ``Layer._allocate`` exist so that subclasses outside this folder can
+override them.
 """
 
 from .methods import hogwild, layup, pd_asgd, sync_sgd

@@ -1,7 +1,12 @@
-"""All-reduce between threads: every worker contributes tensors, waits for the others and receives the means."""
+"""All-reduce between threads: every worker contributes tensors, waits for the others and receives the means.
+
+The tensors pass between threads in a `TensorHandoff`, which matters only on GPUs. On the CPU, its ``take`` returns the
+tensors as they are.
+"""
 
 from collections.abc import Sequence
 from functools import reduce
+from itertools import islice
 
 import torch
 from torch import Tensor
@@ -24,15 +29,18 @@ class AllReduce:
         self._means: TensorHandoff | None = None
 
     def add(self, worker: int, tensors: Sequence[Tensor | None]) -> bool:
-        """Contribute a worker's tensors, and return whether all workers now have. The caller holds the group's lock."""
-        device = next((tensor.device for tensor in tensors if tensor is not None), None)
+        """Contribute a worker's tensors, and return whether it was the last. The caller holds the group's lock."""
+        present = [tensor for tensor in tensors if tensor is not None]
+        device = present[0].device if present else None
         self._devices[worker] = device
         self._inputs[worker] = TensorHandoff(tensors)
         if len(self._inputs) < self._workers:
             return False
 
-        # Sum in worker order, so that rounding does not depend on the order of arrival.
-        inputs = [self._inputs.pop(i).take(device) for i in range(self._workers)]
+        inputs = []
+        for index in range(self._workers):  # In worker order, so that rounding does not depend on the order of arrival.
+            handoff = self._inputs.pop(index)
+            inputs.append(handoff.take(device))
         self._means = TensorHandoff(self._average(inputs))
         self._threads.wake(self)
         return True
@@ -48,7 +56,11 @@ class AllReduce:
         means: list[Tensor | None] = []
         for tensors in zip(*inputs, strict=True):
             present = [tensor for tensor in tensors if tensor is not None]
-            means.append(reduce(torch.add, present) / self._workers if present else None)
+            if present:
+                total = reduce(torch.add, present)
+                means.append(total / self._workers)  # None counts as zeros.
+            else:
+                means.append(None)
         return means
 
 
@@ -71,6 +83,9 @@ class Bucket:
         return grads
 
     def split(self, grads: Grads) -> dict[Layer, Grads]:
-        """Group a list in the order of `take` by layer."""
+        """Undo `take`: group a list with one entry for each parameter by layer."""
         remaining = iter(grads)
-        return {layer: [next(remaining) for _ in layer.tensors] for layer in self._layers}
+        by_layer = {}
+        for layer in self._layers:
+            by_layer[layer] = list(islice(remaining, len(layer.tensors)))
+        return by_layer

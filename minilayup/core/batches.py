@@ -25,9 +25,11 @@ def map_tensors(change: Callable[[Tensor], Tensor], batch: Any) -> Any:
         return batch
     if isinstance(batch, Mapping):
         return {key: map_tensors(change, value) for key, value in batch.items()}
+    if isinstance(batch, PackedSequence):  # PyTorch needs its batch_sizes on the CPU.
+        data, _, sorted_indices, unsorted_indices = map_tensors(change, tuple(batch))
+        return PackedSequence(data, batch.batch_sizes, sorted_indices, unsorted_indices)
     if isinstance(batch, (tuple, list)):
         items = [map_tensors(change, value) for value in batch]
-        if isinstance(batch, PackedSequence):
-            items[1] = batch.batch_sizes  # PyTorch needs these on the CPU.
-        return type(batch)(*items) if hasattr(batch, "_fields") else type(batch)(items)  # Named tuples have _fields.
+        is_named_tuple = hasattr(batch, "_fields")
+        return type(batch)(*items) if is_named_tuple else type(batch)(items)
     return batch

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from enum import Enum, auto
 from functools import cache
 from types import CodeType
 from typing import Any
@@ -21,8 +22,8 @@ from .gpu import is_gpu
 
 LATE_MESSAGE = (
     "Activation checkpointing is about to rewind the RNG while other threads compute, so it could recompute other "
-    "dropout masks than the forward pass had. Threads take turns only if the first batch already uses checkpointing "
-    "and dropout, so enable both from the start. If the checkpointed blocks draw no random numbers, pass "
+    "dropout masks than the forward pass had. The first batch decides whether the threads take turns, so use "
+    "checkpointing and dropout from the start. If the checkpointed blocks draw no random numbers, pass "
     "preserve_rng_state=False to checkpoint() instead."
 )
 
@@ -31,39 +32,46 @@ _setup_lock = threading.Lock()
 _getters: dict[CodeType, Callable[[], Tensor]] = {}  # The get_rng_state that belongs to each set_rng_state.
 
 
+class Mode(Enum):
+    """How the threads of a run share the RNG."""
+
+    UNDECIDED = auto()  # They take turns until the first forward pass has ended.
+    EXCLUSIVE = auto()  # Only one computes at a time, because they take turns or because there is only one.
+    CONCURRENT = auto()
+
+
 class Turns:
-    """The turns that the threads of a run take until the first forward pass has ended without checkpointing.
+    """A lock that lets one thread compute at a time. The first forward pass drops it, unless it uses checkpointing.
 
     Args:
         lock: The lock of the run's `ThreadGroup`, which a thread releases while it waits for another one.
 
     Attributes:
-        lock: The lock to hold while loading or computing a batch. It does nothing once the turns have ended.
-        are_permanent: Whether the turns last for the whole run.
-        have_ended: Whether the threads compute at the same time.
+        lock: The lock to hold while loading or computing a batch. Once it is dropped, it does nothing.
+        mode: The current mode.
     """
 
     def __init__(self, lock: AbstractContextManager[Any]) -> None:
         self.lock = lock
-        self.are_permanent = False
-        self.have_ended = False
+        self.mode = Mode.UNDECIDED
 
-    def skip(self) -> None:
-        """Give every turn to the run's only thread, which needs neither a lock nor a guard."""
+    def use_single_thread(self) -> None:
+        """Drop the lock, because the run has only one thread."""
         self.lock = nullcontext()
-        self.are_permanent = True
+        self.mode = Mode.EXCLUSIVE
 
     def decide(self, forward: Callable[[], Tensor]) -> Tensor:
-        """Run a forward pass, and end the turns unless it uses checkpointing. The caller holds ``lock``."""
+        """Run the first forward pass, and choose the mode. The caller holds ``lock``."""
         with node_creation_hook(self._on_node):
             loss = forward()
-        if not self.are_permanent:
-            self.have_ended = True
+        if self.mode is Mode.UNDECIDED:
+            self.mode = Mode.CONCURRENT
             self.lock = nullcontext()
         return loss
 
     def _on_node(self, node: Node) -> None:
-        self.are_permanent |= _is_checkpointing(node)
+        if self.mode is Mode.UNDECIDED and _is_checkpointing(node):
+            self.mode = Mode.EXCLUSIVE
 
 
 class RewindGuard:
@@ -95,7 +103,8 @@ def _monitor(set_state: Callable[..., None], get_state: Callable[[], Tensor]) ->
 @cache
 def _register_tool() -> int:
     """Claim a tool ID of `sys.monitoring`. Debuggers and profilers use the lowest ones."""
-    tool = max(tool for tool in range(5) if sys.monitoring.get_tool(tool) is None)
+    free = [tool for tool in range(sys.monitoring.OPTIMIZER_ID) if sys.monitoring.get_tool(tool) is None]
+    tool = max(free)
     sys.monitoring.use_tool_id(tool, __name__)
     sys.monitoring.register_callback(tool, sys.monitoring.events.PY_START, _on_set_rng_state)
     return tool
@@ -104,9 +113,10 @@ def _register_tool() -> int:
 def _on_set_rng_state(code: CodeType, offset: int) -> None:
     if not getattr(_thread, "is_guarded", False) or not _is_checkpointing(torch._C._current_autograd_node()):
         return
-    arguments = sys._getframe(1).f_locals
+    arguments = sys._getframe(1).f_locals  # Those of set_rng_state, whose first one is the new state.
     new_state = arguments[code.co_varnames[0]]
-    if not torch.equal(new_state, _getters[code]()):  # Otherwise, nothing has been drawn since the forward pass.
+    current_state = _getters[code]()
+    if not torch.equal(new_state, current_state):  # Otherwise, nothing has been drawn since the forward pass.
         raise RuntimeError(LATE_MESSAGE)
 
 
@@ -114,5 +124,8 @@ def _is_checkpointing(node: Node | None) -> bool:
     """Return whether the thread runs a checkpointed block, given the node that autograd is creating or running."""
     if node is not None and "Checkpoint" in node.name():  # With use_reentrant=True, and in other libraries.
         return True
-    hooks = torch._C._autograd._top_saved_tensors_default_hooks(False)
-    return hooks is not None and hooks[0].__module__ == "torch.utils.checkpoint"
+    hooks = torch._C._autograd._top_saved_tensors_default_hooks(False)  # Those for saved tensors that are active now.
+    if hooks is None:
+        return False
+    pack_hook, _ = hooks
+    return getattr(pack_hook, "__module__", None) == "torch.utils.checkpoint"

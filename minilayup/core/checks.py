@@ -43,7 +43,7 @@ def check_model(model: nn.Module) -> None:
 
     addresses = {parameter.data_ptr() for parameter in trainable}
     if len(addresses) < len(trainable):
-        raise ValueError("Two parameters share their .data, which a copy unties. Tie them as a.weight = b.weight.")
+        raise ValueError("Two parameters share memory, but their copies would not. Tie them as a.weight = b.weight.")
     if any(parameter._post_accumulate_grad_hooks for parameter in trainable):
         raise ValueError("A post-accumulate-grad hook would run after the update. Use register_hook(), or lu.train.")
 
@@ -74,14 +74,15 @@ def check_threads(
 
     names = [str(device) for device in devices]
     used = {devices[replica.worker % len(devices)] for replica in replicas}
-    check_argument("devices", names, used == set(devices), f"at most one per replica, so {len(replicas)}")
+    are_all_used = used == set(devices)
+    check_argument("devices", names, are_all_used, f"at most one per replica, so {len(replicas)} for this method")
     is_safe = devices[0].type != "mps" or len(functions) == 1
     check_argument("devices", names, is_safe, "['cpu'], because several threads on 'mps' crash the process")
 
 
-def check_result(model: nn.Module, replicas: Sequence[Replica], batches: int, lr: float) -> None:
+def check_result(model: nn.Module, replicas: Sequence[Replica], num_batches: int, lr: float) -> None:
     """Report a run that has trained on no batches, has diverged, or has changed no weight of ``model``."""
-    if batches == 0:
+    if num_batches == 0:
         raise ValueError("No batch was trained. Pass an unused iterator or a list, with at least one batch per worker.")
     if not all(map(_is_finite, replicas)):
         warnings.warn("Training diverged: some weights are not finite. Lower lr, or check the data.", stacklevel=3)

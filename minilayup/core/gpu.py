@@ -1,4 +1,4 @@
-"""Ordering of GPU work with CUDA streams. None of this takes place on the CPU.
+"""Ordering of GPU work with CUDA streams. Training on the CPU uses no streams.
 
 A thread only *launches* GPU work: it appends a kernel to its current stream on that GPU and continues immediately.
 Kernels on one stream run in order. Different streams are unordered unless one waits for the other, and such a wait does
@@ -6,12 +6,13 @@ not block the thread. Four rules order the work of a run, and everything else ma
 
 1. Each thread has its own stream (`bind_to_stream`), so that the workers do not queue behind each other.
 2. Each view has its own stream too (`GPUView`), because autograd runs a backward pass on the stream of its forward
-   pass, even if another thread starts it, as in PD-ASGD. A pass runs between its thread's earlier and later work.
+   pass, even if another thread starts it, as in PD-ASGD. Before a pass, the view's stream waits for the thread's
+   stream, and after the pass, the thread's stream waits for the view's.
 3. A tensor from another thread is used only after it has been computed (`TensorHandoff`).
 4. Gossip runs on the sender's `SideStreams`, after the layer's update and during the rest of the backward pass. The
    sender's next batch waits for it. The peer's streams never do, so the peer sees the new weights whenever they land.
 
-A thread itself waits for the GPU when it takes a batch, until its own streams are done. In ``all_reduce`` and
+A thread itself waits for the GPU only before each batch, until its streams are idle. In ``all_reduce`` and
 ``Queue.get``, it waits only until other threads have launched their work. The rules follow "CUDA streams" in
 https://docs.pytorch.org/docs/stable/notes/cuda.html.
 """
@@ -42,7 +43,7 @@ def select_gpus(devices: Iterable[torch.device]) -> Iterator[torch.device]:
 
 
 def create_stream(device: torch.device) -> Stream:
-    """Create a stream on a GPU. The device module of a CUDA device is ``torch.cuda``."""
+    """Create a stream on a GPU, such as a ``torch.cuda.Stream``."""
     return torch.get_device_module(device).Stream(device)  # type: ignore[no-any-return]
 
 
@@ -53,20 +54,21 @@ def get_current_stream(device: torch.device) -> Any:
 
 @contextmanager
 def use_stream(stream: Stream, *others: Stream) -> Iterator[None]:
-    """Launch the enclosed work on the given streams, each after the work that is now on its GPU's current stream."""
-    # Gossip does this for every layer. The same calls in torch.cuda are slower, and release the GIL.
-    earlier = []
+    """Make each stream the current one of its GPU, after the work of the stream that it replaces."""
+    # Gossip does this for every layer, so it uses torch.accelerator, which is faster than torch.cuda and keeps the GIL.
+    to_restore = []
     with accelerator.device_index(stream.device_index):  # Restores the current GPU, which set_stream() changes.
         try:
             for new in (stream, *others):
                 previous = accelerator.current_stream(new.device_index)
-                earlier.append(previous)
+                to_restore.append(previous)
                 accelerator.set_stream(new)
-                accelerator.current_stream(new.device_index).wait_stream(previous)
+                current = accelerator.current_stream(new.device_index)  # The same stream, as a torch.Stream.
+                current.wait_stream(previous)
             yield
         finally:
-            while earlier:
-                accelerator.set_stream(earlier.pop())
+            for previous in reversed(to_restore):
+                accelerator.set_stream(previous)
 
 
 def synchronize(devices: Iterable[torch.device]) -> None:
@@ -93,13 +95,15 @@ class GPUView(View):
     def computing(self) -> Iterator[None]:
         """Launch the enclosed work on the view's stream, and then make the thread's stream wait for it."""
         # By default, a single autograd thread per GPU would run all backward passes and their hooks, one at a time.
+        # Without multithreading, each runs in the thread that has started it.
         with use_stream(self.stream), torch.autograd.set_multithreading_enabled(False):
             yield
         get_current_stream(self.device).wait_stream(self.stream)
 
     def forward(self, batch: Any) -> Tensor:
         with self.computing():
-            for side_stream in list(self._side_streams.get(self.replica.worker).values()):
+            side_streams = self._side_streams.get(self.replica.worker)
+            for side_stream in list(side_streams.values()):  # Another thread of the worker may add one.
                 self.stream.wait_stream(side_stream)  # The previous batch's gossip (rule 4).
             return super().forward(self._load(batch))
 
@@ -111,7 +115,9 @@ class GPUView(View):
         return map_tensors(self._to_device, batch)
 
     def _to_device(self, tensor: Tensor) -> Tensor:
-        return _borrow(tensor.to(self.device), None)
+        tensor = tensor.to(self.device)
+        _keep_memory(tensor)  # Another thread may have loaded the batch.
+        return tensor
 
 
 class TensorHandoff:
@@ -126,17 +132,19 @@ class TensorHandoff:
         self._events = {device: get_current_stream(device).record_event() for device in select_gpus(devices)}
 
     def take(self, device: torch.device | None) -> list[Any]:
-        """Return the tensors on ``device``, safe to use on the caller's stream. None leaves them where they are."""
+        """Return the tensors on ``device``, safe to use on the caller's stream. With None, they are not moved."""
         for source, event in self._events.items():
             get_current_stream(source).wait_event(event)  # A copy to another GPU makes that GPU wait too.
-        return [None if tensor is None else _borrow(tensor, device) for tensor in self._tensors]
+        for tensor in self._tensors:
+            if tensor is not None:
+                _keep_memory(tensor)
+        return [None if tensor is None else tensor.to(device) for tensor in self._tensors]
 
 
-def _borrow(tensor: Tensor, device: torch.device | None) -> Tensor:
-    """Move a tensor to ``device``, and prevent reuse of its memory until the caller's stream is done with it."""
+def _keep_memory(tensor: Tensor) -> None:
+    """Keep PyTorch from reusing the memory of a freed tensor until the caller's stream is done with it."""
     if is_gpu(tensor.device):
         tensor.record_stream(get_current_stream(tensor.device))
-    return tensor.to(device)
 
 
 class SideStreams:
@@ -152,9 +160,8 @@ class SideStreams:
     def use(self, worker: int, *devices: torch.device) -> AbstractContextManager[None]:
         """Launch the enclosed work for ``devices`` on a worker's side streams, after the caller's earlier work.
 
-        On the peer's GPU, the caller has launched no such work, so that side stream is not held up by the peer.
-        PyTorch orders a copy between two GPUs with the current streams of both. So a kernel that the sender launches on
-        the peer's GPU runs after the copy that it reads, and the reply is copied after that kernel.
+        The side stream on the peer's GPU does not wait for the peer's training. A copy between two GPUs waits for the
+        current streams of both, so an exchange runs in order: send the weights, merge them, and copy the reply back.
         """
         streams = self.get(worker)
         selected = []

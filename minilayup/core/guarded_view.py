@@ -2,17 +2,17 @@
 
 import copy
 import threading
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from .checkpointing import RewindGuard, Turns
+from .checkpointing import Mode, RewindGuard, Turns
 from .gpu import GPUView
 from .model_state.attributes import ModelCopy
-from .model_state.averaging import ThreadStates, average_replicas
+from .model_state.result import ThreadStates, copy_model
 from .model_state.tracking import ThreadState, ViewState
 from .replica import Replica
 from .threads import ThreadGroup
@@ -34,16 +34,20 @@ class Guards:
         self._is_finished = False
 
     @contextmanager
-    def training(self, threads: int) -> Iterator[None]:
-        """Enclose the time in which a number of threads train."""
-        if threads == 1:
-            self.turns.skip()
+    def enable(self, num_threads: int) -> Iterator[None]:
+        """Enclose the time in which the threads train."""
+        if num_threads == 1:
+            self.turns.use_single_thread()
         yield
         self._is_finished = True
 
-    def average(self, replicas: Sequence[Replica]) -> nn.Module:
-        """Return the result of `average_replicas`."""
-        return average_replicas(replicas, self._states, self._is_finished)
+    def iterate(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """Return an iterator that loads each batch in its thread's turn, because loading may draw random numbers."""
+        return _load_in_turns(iter(batches), self.turns)
+
+    def copy_model(self, replicas: Sequence[Replica]) -> nn.Module:
+        """Return a new model with the first thread's attributes, and the replicas' mean BatchNorm statistics."""
+        return copy_model(replicas, self._states, self._is_finished)
 
     def get_state(self, replica: Replica) -> ThreadState:
         """Return the calling thread's model state for a replica."""
@@ -54,7 +58,7 @@ class Guards:
         return states[name]
 
 
-class _Slot(NamedTuple):
+class _Place(NamedTuple):
     """The place where a parameter must stay. For a trainable one, that includes its memory address."""
 
     module: nn.Module
@@ -73,28 +77,45 @@ class GuardedView(View):
         super().__init__(*args)
         self._guards = guards
         self._rewind_guard = RewindGuard(self.layers[0].flat.device)
-        self._slots = _list_slots(self.module)
+        self._places = _list_places(self.module)
         _copy_gradient_hooks(guards.model, self.module)
         _disable_flattening(self.module)
         self._state = ViewState(ModelCopy(self.module))
 
     def forward(self, batch: Any) -> Tensor:
-        state = self._guards.get_state(self.replica)
-        forward = partial(state.run_forward, self._state, partial(super().forward, batch))
         turns = self._guards.turns
         with turns.lock:
-            loss = forward() if turns.have_ended or turns.are_permanent else turns.decide(forward)
-        _check_slots(self._slots)
+            if turns.mode is Mode.UNDECIDED:
+                loss = turns.decide(partial(self._forward_with_state, batch))
+            else:
+                loss = self._forward_with_state(batch)
+        _check_places(self._places)
         return loss
 
     def backward(self, loss: Tensor) -> None:
         turns = self._guards.turns
-        with self._rewind_guard if turns.have_ended else turns.lock:
+        context = self._rewind_guard if turns.mode is Mode.CONCURRENT else turns.lock
+        with context:
             super().backward(loss)
+
+    def _forward_with_state(self, batch: Any) -> Tensor:
+        thread_state = self._guards.get_state(self.replica)
+        compute = partial(super().forward, batch)
+        return thread_state.run_forward(self._state, compute)
 
 
 class GuardedGPUView(GPUView, GuardedView):
-    """A `GuardedView` on a GPU. Its arguments are the two streams of `GPUView`, and then those of `GuardedView`."""
+    """A `GuardedView` on a GPU. It takes ``stream`` and ``side_streams``, then the arguments of `GuardedView`."""
+
+
+def _load_in_turns(iterator: Iterator[Any], turns: Turns) -> Iterator[Any]:
+    while True:
+        try:
+            with turns.lock:
+                batch = next(iterator)
+        except StopIteration:
+            return
+        yield batch
 
 
 def _copy_attributes(module: nn.Module) -> ModelCopy:
@@ -115,21 +136,25 @@ def _disable_flattening(model: nn.Module) -> None:
     """Make ``flatten_parameters()`` do nothing. With cuDNN, it would move an RNN's weights out of the replica."""
     for module in model.modules():
         if isinstance(module, nn.RNNBase):
-            vars(module)["flatten_parameters"] = nullcontext  # Unlike a lambda, this can be pickled.
+            vars(module)["flatten_parameters"] = _noop  # Unlike a lambda, this can be pickled.
 
 
-def _list_slots(model: nn.Module) -> list[_Slot]:
-    slots = []
+def _noop() -> None:
+    pass
+
+
+def _list_places(model: nn.Module) -> list[_Place]:
+    places = []
     for module in model.modules():
         for name, parameter in module.named_parameters(recurse=False):
             address = parameter.data_ptr() if parameter.requires_grad else None
-            slots.append(_Slot(module, name, parameter, address))
-    return slots
+            places.append(_Place(module, name, parameter, address))
+    return places
 
 
-def _check_slots(slots: list[_Slot]) -> None:
+def _check_places(places: list[_Place]) -> None:
     """Check that a forward pass has left the parameters in the replica, where the updates go."""
-    for module, name, parameter, address in slots:
+    for module, name, parameter, address in places:
         is_replaced = module._parameters.get(name) is not parameter
         has_moved = address is not None and parameter.data_ptr() != address
         if is_replaced or has_moved:

@@ -1,8 +1,9 @@
-"""Autograd hooks that pass on each layer's gradients as soon as they exist, in the middle of the backward pass.
+"""Autograd hooks that deliver each layer's gradients as soon as they exist, in the middle of the backward pass.
 
 A hook from ``register_post_accumulate_grad_hook`` runs inside ``loss.backward()``, right after autograd has written one
 parameter's ``.grad``. `GradientHooks` counts these calls to find out when a layer has all its gradients. By then,
-the pass is done with the layer's weights (unless it also uses them detached), so they can be updated immediately.
+the backward pass no longer needs the layer's weights, so they can be updated immediately. The exception is a model that
+also computes with ``weight.detach()``, whose backward pass may then read the updated values.
 """
 
 import weakref
@@ -35,34 +36,34 @@ class GradientHooks:
         self._names = names
         self._on_gradients = on_gradients
         self._is_layerwise = update == "layer"
-        self.rewind()
+        self.reset()
         for index, layer_leaves in enumerate(leaves):
             for leaf in layer_leaves:
                 self._register(leaf, index)
 
-    def rewind(self) -> None:
+    def reset(self) -> None:
         """Reset the number of gradients that each layer is missing, for the next backward pass."""
         self._missing = list(map(len, self._leaves))
 
     def finish(self) -> None:
-        """Pass on the gradients that remain in ``.grad`` after a backward pass.
+        """Deliver the gradients that remain in ``.grad`` after a backward pass.
 
-        These belong to layers of which the batch used only some parameters, or to all layers with ``update="block"``.
+        With ``update="block"``, that is every layer. Otherwise, it is those in which some parameter got no gradient.
         """
         for index in self._find_remaining():
             self._on_gradients(index, self._take(index))
 
     def _register(self, leaf: nn.Parameter, index: int) -> RemovableHandle:
         # The garbage collector cannot see a tensor's hooks, so a strong reference would leak the module.
-        hooks = weakref.proxy(self)
+        weak_self = weakref.proxy(self)
 
         def on_gradient(leaf: Tensor) -> None:
-            hooks._missing[index] -= 1
-            if hooks._missing[index] == 0:
-                hooks._complete(index)
-            elif hooks._missing[index] < 0:
+            weak_self._missing[index] -= 1
+            if weak_self._missing[index] == 0:
+                weak_self._complete(index)
+            elif weak_self._missing[index] < 0:
                 raise RuntimeError(
-                    f"The gradients of layer '{hooks._names[index]}' were completed twice in one backward pass. "
+                    f"The gradients of layer '{weak_self._names[index]}' were completed twice in one backward pass. "
                     "Pass use_reentrant=False to activation checkpointing, and call backward() once per forward pass."
                 )
 
@@ -74,7 +75,7 @@ class GradientHooks:
             self._on_gradients(index, self._take(index))
 
     def _take(self, index: int) -> Grads:
-        """Move a layer's gradients out of ``.grad``. This replaces ``zero_grad()``, and frees them after the update."""
+        """Move a layer's gradients out of ``.grad``. This takes the place of ``zero_grad()``."""
         grads: Grads = []
         for leaf in self._leaves[index]:
             grads.append(leaf.grad)
@@ -83,5 +84,8 @@ class GradientHooks:
 
     def _find_remaining(self) -> list[int]:
         """Return the indices of the layers that have a gradient in ``.grad``, last layer first."""
-        found = {index for index, leaves in enumerate(self._leaves) for leaf in leaves if leaf.grad is not None}
-        return sorted(found, reverse=True)
+        remaining = []
+        for index, leaves in enumerate(self._leaves):
+            if any(leaf.grad is not None for leaf in leaves):
+                remaining.append(index)
+        return remaining[::-1]

@@ -3,8 +3,16 @@
 In an asynchronous method, other threads update the weights while a gradient is computed. The number of such updates is
 the gradient's *staleness*. The methods differ in who shares a replica, and in when each layer is updated.
 
-To add a method, write such a function and pass it to `train`. Compute with ``view.forward`` and ``view.backward``, let
-``run.write`` take the optimizer's place, and change weights only in place, as in ``layer.flat.copy_(mean)``.
+Each call of ``run.replica``, ``run.view`` or ``run.queue`` creates a new one. ``run.write`` applies the SGD step to one
+layer, ``run.step`` applies it to several, and ``run.put`` averages one layer with another worker's copy.
+
+The options ``update`` and ``weights`` have two values each. ``update="layer"`` updates each layer during the backward
+pass, and ``update="block"`` updates them all after it. With ``weights="live"``, the backward pass reads the newest
+weights, and with ``weights="stashed"`` those of its forward pass.
+
+To add a method, write such a function and pass it to `train`. Compute with ``view.forward`` and ``view.backward``, and
+let ``run.write`` take the optimizer's place. To change weights yourself, write in place to ``layer.flat``, the tensor
+that stores them.
 """
 
 from functools import partial
@@ -62,7 +70,7 @@ def pd_asgd(
         run: The training run. It has one worker, to which all threads belong.
         forward: Number of forward threads.
         backward: Number of backward threads. A backward pass takes about twice as long as a forward pass.
-        slack: Number of views beyond one per thread. The views limit the batches in flight, and so their staleness.
+        slack: Number of spare views. Each batch in flight needs a view, so their total number limits the staleness.
         update: When a backward thread updates the layers, see `View`.
         weights: Weights for the backward pass, see `View`.
     """

@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 
+import torch
 from torch import Tensor, nn
 
 ALIGNMENT = 64  # Bytes, as in PyTorch's allocator. Matrix products can round differently at other alignments.
@@ -17,10 +18,10 @@ class Layer:
         name: Name of the module that has the parameters.
         parameters: The parameters in the replica's module.
         flat: One 1-D tensor that stores the values of all parameters, so that gossip sends one tensor per layer.
-        shapes: Shape and stride of each parameter.
+        layouts: Shape and stride of each parameter.
         tensors: One tensor per parameter, sharing the memory of ``flat``. Writing to either changes the weights.
-        gossip_scale: 0.5 while the layer's own exchange is in flight, and otherwise 1. It is a tensor because a thread
-            only launches GPU work, so only the GPU knows when an exchange starts and ends.
+        gossip_scale: Factor for gossip that arrives at this layer, which ``gossip.py`` explains. It is 0.5 while the
+            layer is itself being sent, and otherwise 1. It is a tensor because only a GPU knows when that is.
     """
 
     def __init__(self, index: int, name: str, parameters: list[nn.Parameter]) -> None:
@@ -31,20 +32,20 @@ class Layer:
         self.index = index
         self.name = name
         self.parameters = parameters
-        self.shapes = [(parameter.shape, parameter.stride()) for parameter in parameters]
+        self.layouts = [(parameter.shape, parameter.stride()) for parameter in parameters]
+        *self._offsets, size = _compute_offsets(parameters)
 
-        alignment = ALIGNMENT // parameters[0].element_size()  # In elements.
-        sizes = [math.ceil(parameter.numel() / alignment) * alignment for parameter in parameters]
-        self._offsets = list(accumulate(sizes, initial=0))
-
-        self.flat = self._allocate(sum(sizes))
+        self.flat = self._allocate(size)
         self.tensors = self.unflatten(self.flat)
         self.gossip_scale = self.flat.new_ones(())
         self._copy_parameters()
 
     def unflatten(self, flat: Tensor) -> list[Tensor]:
         """Split a tensor with the layout of ``self.flat`` into one tensor per parameter, without copying."""
-        return [flat[offset:].as_strided(shape, stride) for (shape, stride), offset in zip(self.shapes, self._offsets)]
+        tensors = []
+        for offset, (shape, stride) in zip(self._offsets, self.layouts):
+            tensors.append(flat[offset:].as_strided(shape, stride))
+        return tensors
 
     def _allocate(self, size: int) -> Tensor:
         return self.parameters[0].new_zeros(size)
@@ -52,6 +53,13 @@ class Layer:
     def _copy_parameters(self) -> None:
         for tensor, parameter in zip(self.tensors, self.parameters):
             tensor.copy_(parameter.detach())
+
+
+def _compute_offsets(parameters: list[nn.Parameter]) -> list[int]:
+    """Return where each parameter starts in a flat tensor, followed by that tensor's size."""
+    alignment = ALIGNMENT // parameters[0].element_size()  # In elements.
+    sizes = [math.ceil(parameter.numel() / alignment) * alignment for parameter in parameters]
+    return list(accumulate(sizes, initial=0))
 
 
 class Replica:
@@ -66,14 +74,17 @@ class Replica:
     def __init__(self, module: nn.Module, worker: int, layers: Iterable[Layer]) -> None:
         self.module = module
         self.worker = worker
-        self.layers: Sequence[Layer] = list(map(_move_parameters_into, layers))
+        moved = []
+        for layer in layers:  # One layer at a time, so that the weights never exist twice.
+            _move_parameters_into(layer)
+            moved.append(layer)
+        self.layers: Sequence[Layer] = moved
 
 
-def _move_parameters_into(layer: Layer) -> Layer:
+def _move_parameters_into(layer: Layer) -> None:
     """Make a layer's parameters use the memory of ``layer.flat``, which frees their own."""
     for parameter, tensor in zip(layer.parameters, layer.tensors):
         parameter.data = tensor
-    return layer
 
 
 def create_layers(model: nn.Module) -> Iterator[Layer]:
@@ -81,6 +92,16 @@ def create_layers(model: nn.Module) -> Iterator[Layer]:
     by_module: dict[str, list[nn.Parameter]] = {}
     for name, parameter in model.named_parameters():
         if parameter.requires_grad:
-            by_module.setdefault(name.rpartition(".")[0], []).append(parameter)
+            module_name = name.rpartition(".")[0]
+            by_module.setdefault(module_name, []).append(parameter)
     for index, (name, parameters) in enumerate(by_module.items()):
         yield Layer(index, name, parameters)
+
+
+def average_weights(replicas: Sequence[Replica], model: nn.Module) -> None:
+    """Set the trainable parameters of a model to their mean over the replicas."""
+    for name, parameter in replicas[0].module.named_parameters():
+        if parameter.requires_grad:
+            target = model.get_parameter(name).data
+            copies = [replica.module.get_parameter(name).data.to(target.device) for replica in replicas]
+            target.copy_(torch.stack(copies).mean(dim=0))

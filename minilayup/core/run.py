@@ -18,7 +18,7 @@ from .batches import to_device
 from .checks import check_argument
 from .guarded_view import GuardedGPUView, GuardedView, Guards
 from .hooks import Grads
-from .replica import Layer, Replica, create_layers
+from .replica import Layer, Replica, average_weights, create_layers
 from .threads import Queue, ThreadFunction, ThreadGroup
 from .view import LayerCallback, Loss, View
 
@@ -41,14 +41,6 @@ def train(
     After an error in any thread, or Ctrl-C, all threads exit before the exception is raised here. If a thread is stuck,
     a warning shows the exception, and Ctrl-C then ends the wait.
 
-    Four things may differ from what you expect of a training loop:
-
-    * Training runs on ``devices``, which is the CPU by default, even if the model is on a GPU.
-    * The model's mode is kept. Call ``model.train()`` first if you override it or use ``from_pretrained``.
-    * A ``torch.autocast`` around this call does not reach the threads. Put it inside ``loss``.
-    * A gradient hook that reads the model's weights, as ``lambda grad: grad + 0.1 * model.weight`` does, reads the
-      initial weights of ``model`` instead of those being trained. Train such a model with `minilayup.train`.
-
     Args:
         model: The initial model, which is not modified. Its forward pass may change its parameters only in place.
         loss: Function ``(module, batch)`` that returns a scalar tensor.
@@ -62,6 +54,15 @@ def train(
         on_batch: Callback ``(index, run)`` for a learning curve, which may evaluate ``run.average()``. A training
             thread calls it before each batch. No batch starts until it returns, but those in flight still update the
             weights, so the curve varies between runs.
+
+    Four things may differ from what you expect of a training loop:
+
+    * Training runs on ``devices``, which is the CPU by default, even if the model is on a GPU.
+    * The model's mode is kept. Call ``model.train()`` first if the model overrides that method, or comes from
+      ``from_pretrained``.
+    * A ``torch.autocast`` around this call does not reach the threads. Put it inside ``loss``.
+    * A gradient hook that reads the model's weights, as ``lambda grad: grad + 0.1 * model.weight`` does, reads the
+      initial weights of ``model`` instead of those being trained. Train such a model with `minilayup.train`.
     """
     checks.check_model(model)
     checks.check_inputs(loss, batches, method, on_batch)
@@ -70,10 +71,24 @@ def train(
 
     functions = method(run)  # Creates the replicas. Nothing trains yet.
     checks.check_threads(functions, run.replicas, run.devices)
-    run.run_threads(functions)
+    _run_threads(run, functions)
 
     checks.check_result(model, run.replicas, run.started, lr)
     return run.average()
+
+
+def _run_threads(run: Run, functions: Sequence[ThreadFunction]) -> None:
+    """Call each function in its own thread, and wait until all have finished."""
+    if gpu.is_gpu(run.devices[0]):  # Each thread gets its own CUDA stream, so that the threads' work can overlap.
+        streams = [gpu.create_stream(run.device(index)) for index in range(len(functions))]
+        functions = [gpu.bind_to_stream(function, stream) for function, stream in zip(functions, streams)]
+
+    gpu.synchronize(run.devices)  # The replicas are complete before any thread reads them.
+    try:
+        with run._guards.enable(num_threads=len(functions)):
+            run.threads.run(functions)
+    finally:
+        gpu.synchronize(run.devices)
 
 
 @dataclass(eq=False, repr=False)
@@ -81,6 +96,7 @@ class Run:
     """The state of one training run, and the operations of its threads. The fields are the arguments of `train`.
 
     Attributes:
+        data: The argument ``batches``.
         replicas: The replicas that the method has created.
         threads: The group of training threads.
         started: Number of batches that have been handed out.
@@ -100,36 +116,26 @@ class Run:
         self.replicas: list[Replica] = []
         self.threads = ThreadGroup()
         self.started = 0
-        self._iterator = iter(self.data)
+        self._guards = Guards(self.model, self.threads)  # Support for unusual models, which no method relies on.
+        self._iterator = self._guards.iterate(self.data)
         self._iterator_lock = threading.Lock()
         self._assigned: list[deque[Any]] = [deque() for _ in range(self.workers)]
         self._momentum_buffers: dict[Layer, list[Tensor]] = {}
         self._rngs = [random.Random(f"worker {worker} of seed {self.seed}") for worker in range(self.workers)]
-        self._guards = Guards(self.model, self.threads)
         self._side_streams = gpu.SideStreams()
         self._all_reduce = AllReduce(self.threads, self.workers)
-
-    def run_threads(self, functions: Sequence[ThreadFunction]) -> None:
-        """Call each function in its own thread, and wait until all have finished. On GPUs, each gets its own stream."""
-        if gpu.is_gpu(self.devices[0]):
-            streams = [gpu.create_stream(self.device(index)) for index in range(len(functions))]
-            functions = list(map(gpu.bind_to_stream, functions, streams))
-
-        gpu.synchronize(self.devices)  # The replicas are complete before any thread reads them.
-        try:
-            with self._guards.training(len(functions)):
-                self.threads.run(functions)
-        finally:
-            gpu.synchronize(self.devices)
 
     # Replicas, views and queues
 
     def device(self, worker: int) -> torch.device:
-        """Return the device of a worker."""
+        """Return the device of the worker or the thread with this index."""
         return self.devices[worker % len(self.devices)]
 
     def replica(self, worker: int = 0) -> Replica:
-        """Copy the initial weights to a worker's device. Call this in worker order, before the threads start."""
+        """Create a replica with the initial weights, on a worker's device.
+
+        Call this before the threads start, and in worker order, because `put` finds a peer's replica by its index.
+        """
         module = copy.deepcopy(self.model).to(self.device(worker))
         replica = Replica(module, worker, create_layers(module))
         if self.momentum:
@@ -142,13 +148,12 @@ class Run:
         """Create a `View` of a replica, with its own stream if the replica is on a GPU."""
         check_argument("update", update, update in ("layer", "block"), "'layer' or 'block'")
         check_argument("weights", weights, weights in ("live", "stashed"), "'live' or 'stashed'")
-        device = self.device(replica.worker)
 
-        # A guarded view is a View that also supports unusual models.
-        arguments = self._guards, replica, self.loss, on_layer, update, weights
-        if gpu.is_gpu(device):
-            return GuardedGPUView(gpu.create_stream(device), self._side_streams, *arguments)
-        return GuardedView(*arguments)
+        device = self.device(replica.worker)
+        if not gpu.is_gpu(device):
+            return GuardedView(self._guards, replica, self.loss, on_layer, update, weights)
+        stream = gpu.create_stream(device)
+        return GuardedGPUView(stream, self._side_streams, self._guards, replica, self.loss, on_layer, update, weights)
 
     def queue(self, producers: int = 1) -> Queue[Any]:
         """Create a queue between threads, which ends once each of its ``producers`` has closed it."""
@@ -156,7 +161,9 @@ class Run:
 
     def average(self) -> nn.Module:
         """Return a new model with the mean weights and BatchNorm statistics, and all other state from worker 0."""
-        return self._guards.average(self.replicas)
+        averaged = self._guards.copy_model(self.replicas)  # Has everything but the weights.
+        average_weights(self.replicas, averaged)
+        return averaged
 
     # Batches
 
@@ -165,27 +172,28 @@ class Run:
         return self._assign_batches(worker, [worker])
 
     def rounds(self, worker: int) -> Iterator[Any]:
-        """Yield batches for a method that calls `all_reduce`: every worker gets one per round, so all get as many.
+        """Yield batches for a method that calls `all_reduce`: every worker gets one per round.
 
-        Batches that do not fill the last round are dropped.
+        All workers therefore get the same number. Batches that do not fill the last round are dropped.
         """
         return self._assign_batches(worker, range(self.workers))
 
     def _assign_batches(self, worker: int, group: Sequence[int]) -> Iterator[Any]:
         """Yield a worker's batches. When it has none left, load a new one for each worker in ``group``."""
         while True:
-            self.threads.check()
-            self._wait_for_gpu()  # Otherwise a worker would take batches as fast as it can launch them.
+            self.threads.check()  # Ends this thread if another one has failed.
+            self._wait_for_gpu()  # Otherwise a worker would take batches as fast as it can queue their GPU work.
             with self._iterator_lock:
-                if not self._assigned[worker] and not self._load_batches(group):
-                    return
+                if not self._assigned[worker]:
+                    has_loaded = self._load_batches(group)
+                    if not has_loaded:
+                        return
                 batch = self._assigned[worker].popleft()
             yield batch
 
     def _load_batches(self, group: Sequence[int]) -> bool:
         """Move the next batches to the devices of the workers in ``group``, and return whether there were enough."""
-        with self._guards.turns.lock:  # Usually no lock at all. See checkpointing.py.
-            batches = list(itertools.islice(self._iterator, len(group)))
+        batches = list(itertools.islice(self._iterator, len(group)))
         if len(batches) < len(group):
             return False
         for worker, batch in zip(group, batches):
@@ -197,18 +205,24 @@ class Run:
         return True
 
     def _wait_for_gpu(self) -> None:
+        """Wait until the GPUs have finished the work that this thread has queued."""
         for device in gpu.select_gpus(self.devices):
             gpu.get_current_stream(device).synchronize()
 
     # Updates
 
     def write(self, view: View, layer: Layer, grads: Grads) -> None:
-        """Update one layer with an SGD step, in place and without a lock. It takes ``view`` to fit ``on_layer``."""
+        """Update one layer with an SGD step, in place and without a lock.
+
+        ``view`` is unused. It lets this function serve as the ``on_layer`` callback of a view.
+        """
         for index, grad in enumerate(grads):
             if grad is None:
                 continue
             if self.momentum:
-                grad = self._momentum_buffers[layer][index].mul_(self.momentum).add_(grad)
+                buffer = self._momentum_buffers[layer][index]
+                buffer.mul_(self.momentum).add_(grad)
+                grad = buffer
             layer.tensors[index].add_(grad, alpha=-self.lr)
 
     def step(self, view: View, grads: Mapping[Layer, Grads]) -> None:
@@ -225,10 +239,11 @@ class Run:
         workers may share them. None counts as zeros, and a mean is None only if all workers passed None.
         """
         with self.threads.lock:
-            all_reduce = self._all_reduce
-            if all_reduce.add(worker, list(tensors)):
+            current = self._all_reduce
+            is_last = current.add(worker, list(tensors))
+            if is_last:  # A fast worker may start the next all-reduce before the others have read this one.
                 self._all_reduce = AllReduce(self.threads, self.workers)
-        return all_reduce.get_means(worker)
+        return current.get_means(worker)
 
     def draw_peer(self, worker: int, probability: float) -> int | None:
         """Return another worker with the given probability, and otherwise None."""
@@ -237,9 +252,7 @@ class Run:
         return gossip.draw_peer(peers, self._rngs[worker], probability)
 
     def put(self, worker: int, peer: int, layer: Layer) -> None:
-        """Average a layer of ``worker`` with that of ``peer``. As in MPI, a *put* needs no action by the peer."""
+        """Average a layer of ``worker`` with that of ``peer``. Both change, but the peer runs no code."""
         theirs = self.replicas[peer].layers[layer.index]
         with self._side_streams.use(worker, layer.flat.device, theirs.flat.device):
-            layer.gossip_scale.fill_(0.5)  # An exchange that crosses this one counts half.
-            gossip.average(layer.flat, theirs.flat, theirs.gossip_scale)
-            layer.gossip_scale.fill_(1)
+            gossip.exchange(layer, theirs)

@@ -23,7 +23,7 @@ DEADLOCK_MESSAGE = (
 
 
 class Stop(BaseException):
-    """The exception that ends a thread of a stopped run. Like ``KeyboardInterrupt``, it passes ``except Exception``."""
+    """The exception that ends a thread of a stopped run. Like ``KeyboardInterrupt``, it is not an ``Exception``."""
 
 
 class Deadlock(RuntimeError):
@@ -34,7 +34,7 @@ class ThreadGroup:
     """A set of threads that stop together at the first error.
 
     Attributes:
-        lock: Lock to hold around `block` and `wake`. It protects queues and all-reduces, never weights.
+        lock: Lock to hold around `block` and `wake`. It protects queues and all-reduces, but not the weights.
         stopped: Whether `stop` has been called.
         error: First exception in any thread, or None.
     """
@@ -50,28 +50,34 @@ class ThreadGroup:
         self._is_stuck = False
 
     def run(self, functions: Sequence[ThreadFunction]) -> None:
-        """Call each function in a new thread and wait until all have exited. Then raise the first error, if any."""
+        """Call each function in a new thread and wait until all have exited. Then raise the first error, if any.
+
+        Ctrl-C counts as an error: it stops the threads, and the wait continues. After the warning about a stuck
+        thread, Ctrl-C ends the wait. The threads are daemons, so they do not keep Python from exiting.
+        """
         num_threads = torch.get_num_threads()
         threads = [threading.Thread(target=self._run_thread, args=(function,), daemon=True) for function in functions]
-        while True:  # Repeats only after Ctrl-C, to wait for the stopped threads.
+        is_waiting = True
+        while is_waiting:
             try:
                 if not self.stopped:
                     self._start_together(threads)
-                for thread in threads:
-                    while thread.is_alive():
-                        thread.join(timeout=0.1)
-                        self._warn_if_stuck()
-                break
+                self._join(threads)
+                is_waiting = False
             except BaseException as error:  # Ctrl-C, or the system's limit on threads.
-                if self._is_stuck:  # Give up. Daemon threads do not keep Python from exiting.
+                if self._is_stuck:
                     break
                 self._fail(error)
-        torch.set_num_threads(num_threads)  # Our threads have also changed the default for future threads.
+
+        torch.set_num_threads(num_threads)  # Each thread has set this to 1, which also changes the process's default.
         if self.error is not None:
             raise self.error
 
     def block(self, key: object) -> None:
-        """Suspend the calling thread until ``wake(key)``. The caller holds ``lock``, which is released meanwhile."""
+        """Suspend the calling thread until ``wake(key)``. The caller holds ``lock``, which is released meanwhile.
+
+        ``key`` is the object that the thread waits for, such as a queue.
+        """
         self.check()
         if self._blocked + 1 >= self._alive:  # No other thread could wake this one.
             raise Deadlock(DEADLOCK_MESSAGE)
@@ -82,7 +88,7 @@ class ThreadGroup:
         self.check()
 
     def wake(self, key: object) -> None:
-        """Resume all threads that are blocked on ``key``, which is the object that they wait for, such as a queue."""
+        """Resume all threads that are blocked on ``key``."""
         with self.lock:
             for condition in self._conditions.pop(key, ()):
                 self._blocked -= 1
@@ -112,10 +118,16 @@ class ThreadGroup:
                 self.stop()
                 raise
 
+    def _join(self, threads: list[threading.Thread]) -> None:
+        for thread in threads:
+            while thread.is_alive():
+                thread.join(timeout=0.1)
+                self._warn_if_stuck()
+
     def _run_thread(self, function: ThreadFunction) -> None:
         torch.set_num_threads(1)  # By default, each operation uses all cores. Leave them to the other workers.
         try:
-            with self.lock:
+            with self.lock:  # Waits until all threads have started.
                 self.check()
             function()
         except Stop:
@@ -128,7 +140,7 @@ class ThreadGroup:
     def _remove_thread(self) -> None:
         """Count the calling thread as ended, which may leave no thread to wake the blocked threads."""
         self._alive -= 1
-        if 0 < self._blocked == self._alive:
+        if self._alive > 0 and self._blocked == self._alive:
             self._fail(Deadlock(f"A thread has ended. {DEADLOCK_MESSAGE}"))
 
     def _fail(self, error: BaseException) -> None:
@@ -139,7 +151,9 @@ class ThreadGroup:
 
     def _warn_if_stuck(self) -> None:
         """Show the error once if a thread does not exit, for example because it waits in a ``threading.Barrier``."""
-        if self.error and not self._is_stuck and time.monotonic() > self._failed_at + STUCK_SECONDS:
+        if self.error is None or self._is_stuck:
+            return
+        if time.monotonic() > self._failed_at + STUCK_SECONDS:
             self._is_stuck = True
             warnings.warn(f"A thread is still running after {self.error!r}. Ctrl-C stops waiting for it.", stacklevel=1)
 

@@ -43,14 +43,15 @@ class View:
         self.layers = replica.layers
         self._loss = loss
         self._on_layer = on_layer
-        self._stash = [layer.flat.clone() for layer in self.layers] if weights == "stashed" else []
+        self._is_stashed = weights == "stashed"
+        self._stash = [layer.flat.clone() for layer in self.layers] if self._is_stashed else []
         self.leaves = self._create_leaves()
-        self.module = self._copy_module(self._choose_tensors())
+        self.module = self._copy_module(self._map_replacements())
         self._hooks = self._register_hooks(update)
 
     def forward(self, batch: Any) -> Tensor:
         """Run the forward pass of a batch, and return the loss to pass to `backward`."""
-        self._hooks.rewind()
+        self._hooks.reset()
         self._copy_to_stash()
         return self._loss(self.module, batch)
 
@@ -62,20 +63,20 @@ class View:
     def _create_leaves(self) -> list[list[nn.Parameter]]:
         leaves = []
         for index, layer in enumerate(self.layers):
-            tensors = layer.unflatten(self._stash[index]) if self._stash else layer.tensors
-            # Autograd rejects a tensor that was modified between forward and backward, which is what asynchronous SGD
-            # does: its gradient mixes old activations with new weights. .data shares the memory, but not that check.
+            tensors = layer.unflatten(self._stash[index]) if self._is_stashed else layer.tensors
+            # Asynchronous SGD changes the weights between forward and backward. Autograd would notice that from the
+            # tensor's version counter, and raise an error. .data shares the memory, but has a counter of its own.
             leaves.append([nn.Parameter(tensor.data) for tensor in tensors])
         return leaves
 
-    def _choose_tensors(self) -> dict[int, Tensor]:
-        """Return the tensors for the view's module, by the ``id`` of those in the replica's module."""
+    def _map_replacements(self) -> dict[int, Tensor]:
+        """Map the ``id`` of each tensor of the replica's module to the tensor that the view uses in its place."""
         replacements: dict[int, Tensor] = {}
         for tensor in (*self.replica.module.parameters(), *self.replica.module.buffers()):
-            replacements[id(tensor)] = tensor  # Buffers and frozen parameters are shared.
+            replacements[id(tensor)] = tensor  # Keeps deepcopy from copying it, so the view shares it.
         for layer, leaves in zip(self.layers, self.leaves):
             for parameter, leaf in zip(layer.parameters, leaves):
-                replacements[id(parameter)] = leaf
+                replacements[id(parameter)] = leaf  # Only the trainable parameters are new.
         return replacements
 
     def _copy_module(self, replacements: dict[int, Tensor]) -> nn.Module:
@@ -83,9 +84,13 @@ class View:
         return copy.deepcopy(self.replica.module, memo=replacements)
 
     def _register_hooks(self, update: str) -> GradientHooks:
-        view = weakref.proxy(self)  # A reference cycle would keep the replica alive.
+        view = weakref.proxy(self)
+
+        def on_gradients(index: int, grads: Grads) -> None:
+            view._on_gradients(index, grads)  # Using self would create a cycle, which would keep the replica alive.
+
         names = [layer.name for layer in self.layers]
-        return GradientHooks(self.leaves, names, lambda index, grads: view._on_gradients(index, grads), update)
+        return GradientHooks(self.leaves, names, on_gradients, update)
 
     def _copy_to_stash(self) -> None:
         for stash, layer in zip(self._stash, self.layers):

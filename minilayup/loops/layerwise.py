@@ -386,7 +386,7 @@ class layerwise(Context):
         """Advance to the next micro-batch or step, unless the backward pass was not meant to train this model."""
         if self._pass_through.stashed_grads:
             self._pass_through.restore_grads()
-            self._gradients.rewind()
+            self._gradients.reset()
             self._prepare_micro_batch()
             return
         if not self._has_parameter_grads:  # For example, torch.autograd.grad with respect to an input.
@@ -402,7 +402,7 @@ class layerwise(Context):
             self._finish_step()
             self._awaited = set(self.optimizers)
         else:
-            self._gradients.rewind()
+            self._gradients.reset()
             self._prepare_micro_batch()
         self._checks.on_backward()
 

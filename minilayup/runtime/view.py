@@ -218,7 +218,7 @@ class View(core.View):
         self._hooks.accumulating = True
         self._backpropagate(loss)
         self._hooks.accumulating = False
-        self._hooks.rewind()
+        self._hooks.reset()
 
     def report_loss(self, batch: Batch) -> None:
         """Pass the loss of the batch, averaged over its micro-batches, to the `Observer`."""

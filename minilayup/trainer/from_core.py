@@ -14,7 +14,8 @@ from torch import Tensor, nn
 
 from .. import core, rules
 from ..core.all_reduce import Bucket
-from ..core.model_state.averaging import average_replicas
+from ..core.model_state.result import copy_model
+from ..core.replica import average_weights
 from ..core.threads import ThreadFunction
 from ..core.view import Loss
 from ..errors import ArgumentError, SetupError, check_type, choose, number, positive_int
@@ -206,7 +207,9 @@ class _CoreRun:
         vars(self)[name] = value
 
     def average(self) -> nn.Module:
-        return self._run.model_states.apply_to(average_replicas(self._run.replicas, states={}, is_final=False))
+        averaged = copy_model(self._run.replicas, states={}, is_final=False)  # The runtime has its own states.
+        average_weights(self._run.replicas, averaged)
+        return self._run.model_states.apply_to(averaged)
 
     @property
     def lr(self) -> float:

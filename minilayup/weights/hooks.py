@@ -81,7 +81,7 @@ class Gradients(GradientHooks):
     def clear(self) -> None:
         """Discard the gradients and counts of the previous batch, even if an exception interrupted it."""
         self.accumulating = False
-        self.rewind()
+        self.reset()
         for layer_leaves in self._leaves:
             for leaf in layer_leaves:
                 leaf.grad = None

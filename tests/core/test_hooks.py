@@ -41,7 +41,7 @@ def test_each_layer_is_passed_on_once(update, during_backward):
 def test_gradients_do_not_accumulate_across_passes():
     layers, hooks, calls = make_hooks("layer")
     for _ in range(2):
-        hooks.rewind()
+        hooks.reset()
         forward(layers).backward()
     assert calls == GRADIENTS + GRADIENTS
 

@@ -144,7 +144,7 @@ def test_architecture_page_shows_the_order_that_the_import_test_checks():
 
 def test_readme_quotes_layup_and_lists_the_files_of_the_core():
     assert code_blocks("README.md", "py") == [getsource(lu.core.layup)]
-    listed = re.findall(r"^\| \[`(\w+\.py)`\]\(minilayup/core/", read("README.md"), flags=re.MULTILINE)
+    listed = re.findall(r"\[`(\w+\.py)`\]\(minilayup/core/", read("README.md"))
     assert sorted(listed) == sorted(path.name for path in ROOT.glob("minilayup/core/[a-z]*.py"))
 
 

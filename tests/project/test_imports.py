@@ -51,6 +51,8 @@ def imports(name):
 
 def get_layer(name):
     path = FILES[name].relative_to(PACKAGE)
+    if path.parts[0] == "core":  # Its subfolder only groups files that a reader can skip.
+        return "core"
     return path.parent.as_posix() if len(path.parts) > 1 else path.stem
 
 

@@ -1,9 +1,9 @@
 """What a model has besides its weights, such as a step counter, a log or a hidden state. You can skip this folder.
 
-A forward pass may change the attributes of its module. A thread that always uses one view needs nothing for that. In
-PD-ASGD, however, the forward thread takes another view for each batch, and must bring the attributes along. It copies
-them, because the previous view's backward pass may not have run yet, and must find the attributes of its own batch.
+A forward pass may change the attributes of its module. A thread that always uses one view finds those changes in its
+next pass. In PD-ASGD, however, the forward thread takes a different view for each batch, and must bring the attributes
+along. It copies them, because the previous view's backward pass may not have run yet, and needs those of its own batch.
 
 ``attributes`` finds the objects in a model, ``changes`` notices what a pass has changed, and ``copier`` copies that to
-another view. ``tracking`` does this for each thread, and ``averaging`` builds the trained model.
+another view. ``tracking`` does this for each thread, and ``result`` builds the trained model.
 """

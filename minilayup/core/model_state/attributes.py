@@ -69,7 +69,7 @@ def _classify_class(cls: Any) -> Kind:
 
     bases = set(cls.__mro__) - {object, SimpleNamespace}
     is_written_in_c = any(isinstance(vars(base).get("__new__"), BuiltinFunctionType) for base in bases)
-    if not is_written_in_c and (cls.__dictoffset__ or list_slots(cls)):
+    if not is_written_in_c and (has_dict(cls) or list_slots(cls)):
         return Kind.OBJECT
     return Kind.REFERENCE if issubclass(cls, Callable) else Kind.OPAQUE  # type: ignore[arg-type]
 
@@ -81,9 +81,14 @@ def is_plain_tensor(value: Any) -> bool:
     return value.layout == torch.strided and not (value.is_quantized or value.is_meta or value.is_nested)
 
 
+def has_dict(cls: type) -> bool:
+    """Return whether the instances of a class have a ``__dict__``. Unlike ``hasattr``, this runs none of its code."""
+    return cls.__dictoffset__ != 0
+
+
 def get_attributes(owner: Any) -> dict[str, Any]:
     """Return a new dict with an object's attributes, including those in ``__slots__``."""
-    attributes = dict(vars(owner)) if type(owner).__dictoffset__ else {}
+    attributes = dict(vars(owner)) if has_dict(type(owner)) else {}
     for name in list_slots(type(owner)):
         if hasattr(owner, name):
             attributes[name] = getattr(owner, name)
@@ -147,39 +152,26 @@ class ModelCopy:
         modules: The modules whose attributes are visible to Python, by name.
         parts: All modules, parameters and buffers, by name.
         names: The name of each part, by its ``id``.
-        originals: The parts and the objects inside the attributes, by their location, which for a part is its name.
+        originals: The parts and the objects inside the attributes, by their location. That of
+            ``model.encoder.cache[0]`` is ``("encoder", "cache", 0)``, and that of a part is its name.
         locations: The location of each original, by its ``id``.
-        holders: The ids of the originals that had other originals as their members.
+        holders: The ids of the originals that contained another original.
         storages: The storages that the original tensors had, apart from the parts.
     """
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
-        self.modules: dict[str, nn.Module] = {}
-        for name, module in model.named_modules():
-            is_wrapper = isinstance(module, torch.jit.ScriptModule) or "_orig_mod" in module._modules
-            if not is_wrapper:
-                self.modules[name] = module
+        self.modules = {name: module for name, module in model.named_modules() if not _is_compiled(module)}
         self.parts: dict[str, Any] = dict([*model.named_modules(), *model.named_parameters(), *model.named_buffers()])
         self.names = {id(part): name for name, part in self.parts.items()}
 
-        self.originals: dict[Location, Any] = {(name,): part for name, part in self.parts.items()}
-        self.locations = {id(part): location for location, part in self.originals.items()}
-        for attribute, value in self.get_values().items():
-            for keys, member in walk(value, known=self.locations):
-                if id(member) not in self.locations:
-                    self.originals[attribute + keys] = member
-                    self.locations[id(member)] = attribute + keys
+        self.originals: dict[Location, Any] = {}
+        self.locations: dict[int, Location] = {}
+        self._find_originals()
 
-        self.holders: set[int] = set()
-        self.storages: set[UntypedStorage] = set()
-        for value in self.originals.values():
-            if id(value) in self.names:
-                continue
-            if classify(value) is Kind.TENSOR:
-                self.storages.add(value.untyped_storage())
-            elif not self.locations.keys().isdisjoint(map(id, get_members(value).values())):
-                self.holders.add(id(value))
+        inside = [value for value in self.originals.values() if id(value) not in self.names]
+        self.holders = {id(value) for value in inside if self._holds_original(value)}
+        self.storages = {value.untyped_storage() for value in inside if classify(value) is Kind.TENSOR}
 
     def get_values(self) -> dict[Attribute, Any]:
         """Return the current value of each attribute."""
@@ -194,9 +186,26 @@ class ModelCopy:
         for name in self._names_by_storage.get(tensor.untyped_storage(), []):
             base = self.parts[name]
             is_inside = 0 <= tensor.storage_offset() - base.storage_offset() < base.numel()
-            if is_inside and tensor.dtype == base.dtype and tensor.untyped_storage() is base.untyped_storage():
+            has_same_storage = tensor.untyped_storage() is base.untyped_storage()
+            if has_same_storage and is_inside and tensor.dtype == base.dtype:
                 return name
         return None
+
+    def _find_originals(self) -> None:
+        for name, part in self.parts.items():
+            self._add_original((name,), part)
+        for attribute, value in self.get_values().items():
+            for keys, member in walk(value, known=self.locations):
+                self._add_original(attribute + keys, member)
+
+    def _add_original(self, location: Location, value: Any) -> None:
+        if id(value) not in self.locations:  # Several attributes may refer to it.
+            self.originals[location] = value
+            self.locations[id(value)] = location
+
+    def _holds_original(self, value: Any) -> bool:
+        members = get_members(value).values()
+        return any(id(member) in self.locations for member in members)
 
     @cached_property
     def _names_by_storage(self) -> dict[UntypedStorage, list[str]]:
@@ -205,6 +214,11 @@ class ModelCopy:
             if is_plain_tensor(part):
                 names[part.untyped_storage()].append(name)
         return names
+
+
+def _is_compiled(module: nn.Module) -> bool:
+    """Return whether a module comes from TorchScript, or is the wrapper that ``torch.compile`` returns."""
+    return isinstance(module, torch.jit.ScriptModule) or "_orig_mod" in module._modules
 
 
 def walk(value: Any, known: Container[int]) -> Iterator[tuple[Location, Any]]:

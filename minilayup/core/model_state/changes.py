@@ -2,14 +2,25 @@
 
 from collections import OrderedDict
 from collections.abc import Collection
-from itertools import chain, compress
+from itertools import chain
 from operator import is_not
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from .attributes import LARGE_BYTES, MISSING, NOT_STATE, Attribute, Kind, ModelCopy, classify, list_slots, walk
+from .attributes import (
+    LARGE_BYTES,
+    MISSING,
+    NOT_STATE,
+    Attribute,
+    Kind,
+    ModelCopy,
+    classify,
+    has_dict,
+    list_slots,
+    walk,
+)
 
 LARGE_ITEMS = 10_000  # More items than this take too long to compare for every batch.
 
@@ -19,14 +30,15 @@ class ChangeDetector:
 
     Attributes:
         large: The attributes that are too large to compare or copy for every batch, with the objects inside them.
-        unreadable: The attributes that can change unnoticed. They include the large ones.
+        untracked: The attributes that can change unnoticed. They include the large ones.
     """
 
     def __init__(self, copy: ModelCopy) -> None:
         self.large: dict[Attribute, list[Any]] = {}
-        self.unreadable: set[Attribute] = set()
+        self.untracked: set[Attribute] = set()
         self._copy = copy
         self._assigned = {name: dict(vars(module)) for name, module in copy.modules.items()}
+        # A quick test for any assignment. Only then does the slower comparison with _assigned find the attributes.
         self._values = _Items([vars(module).values() for module in copy.modules.values()])
         self._empty: dict[Attribute, Collection[Any]] = {}  # Each module has a dozen empty tables for its hooks.
         self._snapshots: dict[int, _Snapshot] = {}  # By the id of a value, to which many attributes may refer.
@@ -44,11 +56,16 @@ class ChangeDetector:
                 snapshot.record()
                 changed |= snapshot.attributes
 
-        if any(self._empty.values()):
-            for attribute in list(compress(self._empty, self._empty.values())):
+        if any(self._empty.values()):  # A container that was empty now has items.
+            filled = [attribute for attribute, container in self._empty.items() if container]
+            for attribute in filled:
                 self._watch(attribute, self._empty.pop(attribute))
                 changed.add(attribute)
         return changed
+
+    def reset(self) -> None:
+        """Forget the changes that have been made so far."""
+        self.find_changes()
 
     def ignore_contents(self, attributes: set[Attribute]) -> None:
         """Stop looking inside some attributes. Assignments to them are still noticed."""
@@ -64,15 +81,16 @@ class ChangeDetector:
         snapshot.attributes.add(attribute)
         if snapshot.is_large:
             self.large[attribute] = snapshot.objects
-        if snapshot.is_large or not all(map(_is_readable, snapshot.objects)):
-            self.unreadable.add(attribute)
+        if snapshot.is_large or not all(map(_is_trackable, snapshot.objects)):
+            self.untracked.add(attribute)
 
     def _find_assignments(self) -> set[Attribute]:
         self._values.record()
         changed = set()
         for name, module in self._copy.modules.items():
             before = self._assigned[name]
-            now = self._assigned[name] = vars(module).copy()
+            now = vars(module).copy()
+            self._assigned[name] = now
             for key in before | now:
                 if before.get(key, MISSING) is not now.get(key, MISSING) and key not in NOT_STATE:
                     changed.add((name, key))
@@ -109,31 +127,27 @@ class _Snapshot:
 
     def __init__(self, value: Any, copy: ModelCopy) -> None:
         self.attributes: set[Attribute] = set()
-        self.objects: list[Any] = []
         self._value = value  # Keeps its id in use.
-        has_parts = False
-        for _, member in walk(value, known=copy.names):
-            if id(member) in copy.names:
-                has_parts = True
-            elif classify(member) not in (Kind.GROUP, Kind.REFERENCE):
-                self.objects.append(member)
+        members = [member for _, member in walk(value, known=copy.names)]
+        others = [member for member in members if id(member) not in copy.names]
+        self.objects = [each for each in others if classify(each) not in (Kind.GROUP, Kind.REFERENCE)]
 
         collections = list(chain.from_iterable(map(_list_collections, self.objects)))
         self._items = _Items(collections)
         self._tensors = [each for each in self.objects if classify(each) is Kind.TENSOR]
         arrays = [each for each in self.objects if classify(each) is Kind.ARRAY]
-        size = sum(tensor.untyped_storage().nbytes() for tensor in self._tensors)
-        size += sum(array.nbytes for array in arrays)
-        items = sum(map(len, collections))
-        self.is_large = (size > LARGE_BYTES or items > LARGE_ITEMS) and not has_parts
-        self._numbers = [] if self.is_large else list(filter(_is_readable, self._tensors + arrays))
+
+        exceeds_limit = _count_bytes(self._tensors, arrays) > LARGE_BYTES or sum(map(len, collections)) > LARGE_ITEMS
+        has_parts = len(others) < len(members)  # Those belong to one view.
+        self.is_large = exceeds_limit and not has_parts
+        self._compared = [] if self.is_large else list(filter(_is_trackable, self._tensors + arrays))
         self.record()
 
     def record(self) -> None:
         """Record the current contents."""
         self._items.record()
         self._versions = list(map(get_version, self._tensors))
-        self._copies = [each.detach().clone() if isinstance(each, Tensor) else each.copy() for each in self._numbers]
+        self._copies = [each.detach().clone() if isinstance(each, Tensor) else each.copy() for each in self._compared]
 
     def has_changed(self) -> bool:
         """Return whether the contents differ from the recorded ones."""
@@ -141,7 +155,12 @@ class _Snapshot:
             return True
         if self._tensors and list(map(get_version, self._tensors)) != self._versions:
             return True
-        return not all(map(has_same_values, self._numbers, self._copies))  # Writing to .data keeps the version.
+        return not all(map(has_same_values, self._compared, self._copies))  # Writing to .data keeps the version.
+
+
+def _count_bytes(tensors: list[Tensor], arrays: list[Any]) -> int:
+    tensor_bytes = sum(tensor.untyped_storage().nbytes() for tensor in tensors)
+    return tensor_bytes + sum(array.nbytes for array in arrays)
 
 
 def _list_collections(value: Any) -> list[Collection[Any]]:
@@ -150,12 +169,12 @@ def _list_collections(value: Any) -> list[Collection[Any]]:
     collections: list[Collection[Any]] = []
     if kind is Kind.CONTAINER:
         collections += [value.keys(), value.values()] if isinstance(value, dict) else [value]
-    if kind in (Kind.CONTAINER, Kind.OBJECT) and type(value).__dictoffset__:
+    if kind in (Kind.CONTAINER, Kind.OBJECT) and has_dict(type(value)):
         collections += [vars(value).keys(), vars(value).values()]
     return collections
 
 
-def _is_readable(value: Any) -> bool:
+def _is_trackable(value: Any) -> bool:
     """Return whether a snapshot notices every change of an object."""
     kind = classify(value)
     if kind is Kind.TENSOR:

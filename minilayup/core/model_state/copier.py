@@ -29,8 +29,8 @@ from .changes import get_version
 LOG_LENGTH = 64  # A longer container may be a log.
 
 
-def is_log(items: Collection[Any]) -> bool:
-    """Return whether the items of a container are too many or too large to copy, so that its copies share them."""
+def are_items_shared(items: Collection[Any]) -> bool:
+    """Return whether the copies of a container share its items, because they are too many or too large to copy."""
     if len(items) > LOG_LENGTH:
         return True
     arrays = [item for item in list(items) if classify(item) is Kind.ARRAY]
@@ -51,7 +51,7 @@ class Copier:
         self._copied: list[Any] = []  # Keeps those ids in use.
 
     def copy_attributes(self, attributes: Iterable[Attribute], shared: Collection[Attribute] = ()) -> None:
-        """Give the target copies of some attributes. For those that are also in ``shared``, it gets the values."""
+        """Give the target copies of some attributes. Those in ``shared`` are assigned without a copy."""
         for name, key in attributes:
             value = vars(self.source.modules[name]).get(key, MISSING)
             values = vars(self.target.modules[name])
@@ -114,9 +114,10 @@ class Copier:
 
     # Containers and other objects
 
-    def _copy_object(self, value: Any, result: Any) -> Any:
+    def _copy_object(self, value: Any, counterpart: Any) -> Any:
+        result = counterpart
         if result is None:
-            if self._is_indivisible(value):
+            if self._may_own_resource(value):
                 return self._copy_opaque(value)
             try:
                 result = copy.copy(value)
@@ -135,7 +136,7 @@ class Copier:
             set_attribute(result, name, self(member))
         return result
 
-    def _is_indivisible(self, value: Any) -> bool:
+    def _may_own_resource(self, value: Any) -> bool:
         """Return whether a new object may own a resource, as a writer owns its file and its thread."""
         pending = [value] if classify(value) is Kind.OBJECT else []
         seen = set()
@@ -175,7 +176,8 @@ class Copier:
         return [self(key) if id(key) in self.source.names else key for key in keys]
 
     def _copy_items(self, items: Collection[Any], container: Any) -> Any:
-        if not is_log(items):
+        """Copy each item of a short container. Of a long one, such as a log, copy only the originals."""
+        if not are_items_shared(items):
             return list(map(self, list(items)))
         if id(container) not in self.source.holders:
             return items
@@ -190,7 +192,7 @@ class Copier:
             return _rebase(tensor, self.source.parts[name], self.target.parts[name])
         if counterpart is None or not self._can_overwrite(counterpart, tensor):
             return self._copy_new_tensor(tensor)
-        counterpart.untyped_storage().copy_(tensor.untyped_storage())  # Slices of the counterpart follow.
+        counterpart.untyped_storage().copy_(tensor.untyped_storage())  # Tensors that share it get the values too.
         return counterpart
 
     def _can_overwrite(self, counterpart: Tensor, tensor: Tensor) -> bool:

@@ -13,26 +13,25 @@ from .copier import Copier
 
 
 class ViewState:
-    """The model of one view.
+    """The model of one view. In this file, ``view`` always means such an object.
 
     Attributes:
-        copy: The model.
+        model_copy: The model.
         detector: The detector of its changes.
         owner: A weak reference to the `ThreadState` that has used the view last, or None.
     """
 
-    def __init__(self, copy: ModelCopy) -> None:
-        self.copy = copy
-        self.detector = ChangeDetector(copy)
+    def __init__(self, model_copy: ModelCopy) -> None:
+        self.model_copy = model_copy
+        self.detector = ChangeDetector(model_copy)
         self.owner: weakref.ref[ThreadState] | None = None
 
 
 class ThreadState:
     """The attributes that one thread's forward passes have left, as they would in a plain loop.
 
-    If the thread moves between views, it saves its attributes after each forward pass, and copies them to the next
-    view. What only backward passes change stays with each view. The views share a large attribute, as they share the
-    buffers, unless the first pass has changed it.
+    As long as the thread uses one view, its attributes are simply in that view. Once it moves between views, it saves
+    them after each forward pass, and restores them in the next view. That needs only the attributes that change.
 
     Args:
         create_copy: Function that returns a copy of the model before training. It may share the parameters and buffers.
@@ -41,7 +40,7 @@ class ThreadState:
         lock: Lock that is held during a forward pass, whose temporary changes must not be read.
         view: The view of the latest forward pass, or None.
         saved: A copy of the attributes between two forward passes, or None if none has been needed.
-        is_saving: Whether every forward pass updates ``saved``. Otherwise, the attributes are only in ``view``.
+        is_saving: Whether every forward pass updates ``saved``.
     """
 
     copier = Copier
@@ -54,8 +53,8 @@ class ThreadState:
         self._create_copy = create_copy
         self._by_forward: set[Attribute] = set()  # The attributes that forward passes have changed.
         self._by_backward: set[Attribute] = set()  # Those that have changed between a view's forward passes.
-        self._uncertain: set[Attribute] = set()  # Those that may have changed unnoticed.
-        self._large: set[Attribute] = set()
+        self._uncertain: set[Attribute] = set()  # Those that a forward pass may have changed.
+        self._large: set[Attribute] = set()  # Those that are too large to copy for every batch.
 
     def run_forward(self, view: ViewState, compute: Callable[[], Tensor]) -> Tensor:
         """Give a view the thread's attributes, and run a forward pass on it."""
@@ -64,46 +63,49 @@ class ThreadState:
             self._take_over(view, owner)
 
         with self.lock:
-            if view is self.view and not self.is_saving:  # The usual case, with one view per thread.
+            keeps_view = view is self.view and not self.is_saving
+            if keeps_view:
                 return compute()
-            if owner is self and not (self._by_forward or self._by_backward or self._uncertain):
+            is_stateless = not (self._by_forward or self._by_backward or self._uncertain)
+            if is_stateless and owner is self:
                 return self._run_stateless(view, compute)
+            return self._run_stateful(view, compute)
 
-            self._by_backward |= view.detector.find_changes()
-            if view is not self.view:
-                self._move_to(view)
-            loss = self._compute_on(view, compute)
-            self._by_forward |= view.detector.find_changes()
-            view.detector.ignore_contents(self._by_forward | self._large)
-            if self.is_saving or self._by_forward:
-                self._save(view)
-            return loss
+    def get_latest(self) -> ModelCopy | None:
+        """Return the model that has the thread's attributes, or None if they are the initial ones."""
+        view = self.view
+        return self.saved if view is None or self.is_saving else view.model_copy
 
     @contextmanager
     def read(self) -> Iterator[ModelCopy | None]:
-        """Wait for the end of a forward pass, and yield a model with the thread's attributes, or None."""
+        """Yield the result of `get_latest` between two forward passes, with the latest changes of a backward pass."""
         with self.lock:
-            if self.view is None:
-                yield self.saved
-            elif self.is_saving:
-                self._save_backward_changes(self.view)
-                yield self.saved
-            else:
-                yield self.view.copy
+            if self.view is not None and self.is_saving:
+                self._by_backward |= self.view.detector.find_changes()
+                self._save(self.view, self._by_backward - self._by_forward)
+            yield self.get_latest()
 
     def leave(self) -> None:
         """Stop using the current view, after saving what only that view has."""
         with self.lock:
             if self.view is not None and not self.is_saving:
                 self._uncertain |= self.view.detector.find_changes()  # Either kind of pass may have made these.
-                self._save(self.view)
+                self._save_all(self.view)
             self.view = None
             self.is_saving = True
 
-    def _compute_on(self, view: ViewState, compute: Callable[[], Tensor]) -> Tensor:
-        self.view = None  # A reader gets the saved attributes meanwhile.
-        loss = compute()
-        self.view = view
+    # Forward passes
+
+    def _run_stateful(self, view: ViewState, compute: Callable[[], Tensor]) -> Tensor:
+        """Restore the attributes, run a pass, find out what it has changed, and save that."""
+        self._by_backward |= view.detector.find_changes()
+        if view is not self.view:
+            self._move_to(view)
+        loss = self._compute_on(view, compute)
+        self._by_forward |= view.detector.find_changes()
+        view.detector.ignore_contents(self._by_forward | self._large)  # Further changes to them would tell nothing new.
+        if self.is_saving or self._by_forward:
+            self._save_all(view)
         return loss
 
     def _run_stateless(self, view: ViewState, compute: Callable[[], Tensor]) -> Tensor:
@@ -111,47 +113,60 @@ class ThreadState:
         loss = self._compute_on(view, compute)
         if changes := view.detector.find_changes():
             self._uncertain |= changes  # The view's previous backward pass may have made them.
-            self._save(view)
+            self._save_all(view)
         return loss
+
+    def _compute_on(self, view: ViewState, compute: Callable[[], Tensor]) -> Tensor:
+        self.view = None  # A reader gets the saved attributes meanwhile.
+        loss = compute()
+        self.view = view
+        return loss
+
+    # Moving between views
 
     def _take_over(self, view: ViewState, owner: ThreadState) -> None:
         """Prepare to use a view in which another thread has left its attributes."""
         if owner.view is view:
             with owner.lock:
-                if owner.view is view:
+                if owner.view is view:  # The owner may have moved on while this thread waited.
                     owner.leave()
         self.leave()
+
+        # Whatever the owner has changed must get this thread's value, which may be the initial one.
         self._by_forward |= owner._by_forward
         self._uncertain |= owner._uncertain
         if self.saved is None and owner.saved is not None:
             self.saved = self._create_copy()
 
     def _move_to(self, view: ViewState) -> None:
+        """Leave the current view, and restore the saved attributes in another one."""
         if self.view is not None:
             self.leave()
         view.owner = weakref.ref(self)
-        self._uncertain |= view.detector.unreadable
+        self._uncertain |= view.detector.untracked
         self._large.update(view.detector.large)
 
-        attributes = self._by_forward | (self._uncertain - self._by_backward)
+        stays_with_view = self._by_backward - self._by_forward  # The next view needs its own backward pass's changes.
+        attributes = (self._by_forward | self._uncertain) - stays_with_view
         if attributes and self.saved is not None:
-            self.copier(self.saved, view.copy).copy_attributes(attributes, shared=self._large - self._by_forward)
-            view.detector.find_changes()  # These changes are not the forward pass's.
+            self._copy(self.saved, view.model_copy, attributes)
+            view.detector.reset()
 
-    def _save(self, view: ViewState) -> None:
-        attributes = self._by_forward | self._by_backward | self._uncertain
+    def _save_all(self, view: ViewState) -> None:
+        self._save(view, self._by_forward | self._by_backward | self._uncertain)
+
+    def _save(self, view: ViewState, attributes: set[Attribute]) -> None:
         if not attributes:
             return
         if self.saved is None:
             self.saved = self._create_copy()
             self._by_forward |= _compare_large_attributes(view, self.saved)
-        self.copier(view.copy, self.saved).copy_attributes(attributes, shared=self._large - self._by_forward)
+        self._copy(view.model_copy, self.saved, attributes)
 
-    def _save_backward_changes(self, view: ViewState) -> None:
-        self._by_backward |= view.detector.find_changes()
-        if attributes := self._by_backward - self._by_forward:
-            self.saved = self.saved or self._create_copy()
-            self.copier(view.copy, self.saved).copy_attributes(attributes, shared=self._large)
+    def _copy(self, source: ModelCopy, target: ModelCopy, attributes: set[Attribute]) -> None:
+        # A large attribute that seems constant is shared, as the buffers are. If it changes after all, nothing is lost.
+        shared = self._large - self._by_forward
+        self.copier(source, target).copy_attributes(attributes, shared)
 
 
 def _compare_large_attributes(view: ViewState, initial: ModelCopy) -> set[Attribute]:
@@ -159,7 +174,7 @@ def _compare_large_attributes(view: ViewState, initial: ModelCopy) -> set[Attrib
     changed = set()
     for attribute, objects in view.detector.large.items():
         for value in objects:
-            location = view.copy.locations.get(id(value), ())
+            location = view.model_copy.locations.get(id(value), ())
             has_numbers = classify(value) in (Kind.TENSOR, Kind.ARRAY) and location in initial.originals
             if has_numbers and not has_same_values(value, initial.originals[location]):
                 changed.add(attribute)

@@ -32,7 +32,7 @@ from ...core.model_state.attributes import (
 )
 from ...core.model_state.changes import has_same_values
 from ...core.model_state.copier import Copier as CoreCopier
-from ...core.model_state.copier import IndependentCopier, clone, has_destructor, is_log
+from ...core.model_state.copier import IndependentCopier, are_items_shared, clone, has_destructor
 from ...weights.copying import copy_model, hash_tensors, rebind
 from ...weights.hooks import is_own_hook
 
@@ -202,7 +202,7 @@ class _Comparison:
         old_keys, olds = self._before.get_items(old)
         keys, news = self._after.get_items(new)
         start = len(olds)
-        is_long = is_log(news)
+        is_long = are_items_shared(news)
 
         is_continued = keys[:start] == old_keys
         if is_continued and is_long and olds:
@@ -316,7 +316,7 @@ class Copier(DeviceCopier, IndependentCopier):
     def _find_counterpart(self, value: Any) -> None:
         """Return None, because a `Change` says what to change in place."""
 
-    def _is_indivisible(self, value: Any) -> bool:
+    def _may_own_resource(self, value: Any) -> bool:
         return has_destructor(value)  # Later changes are made to the copy's attributes, so it needs its own.
 
     def _copy_items(self, items: Collection[Any], container: Any) -> Any:
@@ -325,12 +325,12 @@ class Copier(DeviceCopier, IndependentCopier):
 
     def _extend(self, container: Any, items: Any) -> None:
         if isinstance(container, dict):
-            is_shared = is_log([*container.values(), *items.values()])
+            is_shared = are_items_shared([*container.values(), *items.values()])
             for key, item in list(items.items()):
                 key = self(key) if type(key) is Part else key
                 container[key] = item if is_shared else self(item)
         else:
-            container.extend(items if is_log([*container, *items]) else map(self, items))
+            container.extend(items if are_items_shared([*container, *items]) else map(self, items))
 
     def apply(self, changes: Iterable[Change]) -> None:
         """Make changes to the target, in place, so that its attributes and hooks keep referring to the same objects."""

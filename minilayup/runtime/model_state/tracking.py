@@ -70,7 +70,7 @@ class ThreadState(tracking.ThreadState):
         if self._is_loaded:
             self._is_loaded = False
             self._classify_loaded_changes(view)
-        self._device = cast(ModelCopy, view.copy).device
+        self._device = cast(ModelCopy, view.model_copy).device
         super()._move_to(view)
 
     def _classify_loaded_changes(self, view: ViewState) -> None:
@@ -90,7 +90,7 @@ class ThreadState(tracking.ThreadState):
         """Yield a model with the state after the latest complete forward pass, or None if it is the initial one."""
         view: Any = self.view
         is_locked = self.lock.acquire(blocking=False)
-        if not is_locked and self._timeout and (self.saved or (view and find_changes(self._initial, view.copy))):
+        if not is_locked and self._timeout and (self.saved or (view and find_changes(self._initial, view.model_copy))):
             is_locked = self.lock.acquire(timeout=self._timeout)
         if not is_locked:
             yield self.saved
