@@ -22,9 +22,9 @@ from .gpu import is_gpu
 
 LATE_MESSAGE = (
     "Activation checkpointing is about to rewind the RNG while other threads compute, so it could recompute other "
-    "dropout masks than the forward pass had. The first batch decides whether the threads take turns, so use "
-    "checkpointing and dropout from the start. If the checkpointed blocks draw no random numbers, pass "
-    "preserve_rng_state=False to checkpoint() instead."
+    "dropout masks than the forward pass had. If the checkpointed blocks draw no random numbers, pass "
+    "preserve_rng_state=False to checkpoint(). If they do, checkpoint them and draw those numbers from the first batch "
+    "on, because that batch decides whether the threads take turns."
 )
 
 _thread = threading.local()  # Its attribute is_guarded is True inside a `RewindGuard`.

@@ -4,6 +4,7 @@ A forward pass may change the attributes of its module. A thread that always use
 next pass. In PD-ASGD, however, the forward thread takes a different view for each batch, and must bring the attributes
 along. It copies them, because the previous view's backward pass may not have run yet, and needs those of its own batch.
 
-``attributes`` finds the objects in a model, ``changes`` notices what a pass has changed, and ``copier`` copies that to
-another view. ``tracking`` does this for each thread, and ``result`` builds the trained model.
+``attributes`` finds the objects in a model. ``changes`` uses ``snapshots`` to notice what a pass has changed, and
+``copier`` copies that to another view, both with the help of ``tensors``. ``tracking`` does this for each thread, and
+``result`` builds the trained model.
 """

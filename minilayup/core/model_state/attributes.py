@@ -15,6 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor, UntypedStorage, nn
 
+from .tensors import is_plain_tensor, is_view_of
+
 Attribute = tuple[str, str]  # The name of a module, and that of one of its attributes.
 Location = tuple[Any, ...]  # An attribute, followed by the indices, keys and names that lead to an object inside it.
 
@@ -47,6 +49,8 @@ def classify(value: Any) -> Kind:
     kind = _classify_class(cls)
     if kind is Kind.TENSOR and not is_plain_tensor(value):
         return Kind.OPAQUE
+    if kind is Kind.ARRAY and value.dtype.hasobject:
+        return Kind.OPAQUE
     return kind
 
 
@@ -72,13 +76,6 @@ def _classify_class(cls: Any) -> Kind:
     if not is_written_in_c and (has_dict(cls) or list_slots(cls)):
         return Kind.OBJECT
     return Kind.REFERENCE if issubclass(cls, Callable) else Kind.OPAQUE  # type: ignore[arg-type]
-
-
-def is_plain_tensor(value: Any) -> bool:
-    """Return whether a value is an ordinary dense tensor. One that a pass has stored inside ``vmap`` cannot be read."""
-    if type(value) not in (Tensor, nn.Parameter) or torch._C._functorch.is_functorch_wrapped_tensor(value):
-        return False
-    return value.layout == torch.strided and not (value.is_quantized or value.is_meta or value.is_nested)
 
 
 def has_dict(cls: type) -> bool:
@@ -181,15 +178,12 @@ class ModelCopy:
                 values[name, key] = vars(module)[key]
         return values
 
-    def find_base(self, tensor: Tensor) -> str | None:
-        """Return the name of the parameter or buffer whose memory a tensor uses, as ``weight.T`` does, or None."""
-        for name in self._names_by_storage.get(tensor.untyped_storage(), []):
-            base = self.parts[name]
-            is_inside = 0 <= tensor.storage_offset() - base.storage_offset() < base.numel()
-            has_same_storage = tensor.untyped_storage() is base.untyped_storage()
-            if has_same_storage and is_inside and tensor.dtype == base.dtype:
-                return name
-        return None
+    def find_base(self, tensor: Tensor) -> Tensor | None:
+        """Return the original tensor of which a new tensor is a view, as ``weight.T`` is of ``weight``, or None."""
+        if id(tensor) in self.locations:
+            return None
+        candidates = self._tensors_by_storage.get(tensor.untyped_storage(), [])
+        return next((base for base in candidates if is_view_of(tensor, base)), None)
 
     def _find_originals(self) -> None:
         for name, part in self.parts.items():
@@ -208,12 +202,12 @@ class ModelCopy:
         return any(id(member) in self.locations for member in members)
 
     @cached_property
-    def _names_by_storage(self) -> dict[UntypedStorage, list[str]]:
-        names = defaultdict(list)
-        for name, part in self.parts.items():
-            if is_plain_tensor(part):
-                names[part.untyped_storage()].append(name)
-        return names
+    def _tensors_by_storage(self) -> dict[UntypedStorage, list[Tensor]]:
+        tensors = defaultdict(list)
+        for value in self.originals.values():
+            if is_plain_tensor(value):
+                tensors[value.untyped_storage()].append(value)
+        return tensors
 
 
 def _is_compiled(module: nn.Module) -> bool:

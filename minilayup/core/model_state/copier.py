@@ -3,12 +3,14 @@
 import copy
 import weakref
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from itertools import islice
 from operator import is_
+from types import CellType, FunctionType
 from typing import Any
 
-import torch
-from torch import Tensor, nn
+from torch import Tensor, UntypedStorage
 
 from ..gpu import get_current_stream, is_gpu
 from .attributes import (
@@ -24,7 +26,7 @@ from .attributes import (
     set_attribute,
     split_group,
 )
-from .changes import get_version
+from .tensors import clone, clone_storage, get_layout, get_version, rebase, wrap_like
 
 LOG_LENGTH = 64  # A longer container may be a log.
 
@@ -42,23 +44,26 @@ class Copier:
 
     An object that ``source`` had before any pass is copied into its counterpart in ``target``, so hooks and other
     attributes keep referring to it. An opaque object, such as a file or a random generator, is passed on as it is.
+    So is any other object for which ``is_shared`` returns True.
     """
 
-    def __init__(self, source: ModelCopy, target: ModelCopy) -> None:
+    def __init__(self, source: ModelCopy, target: ModelCopy, is_shared: Callable[[Any], bool] | None = None) -> None:
         self.source = source
         self.target = target
+        self._is_shared = is_shared
         self._copies: dict[int, Any] = {}  # Several attributes may refer to one object.
         self._copied: list[Any] = []  # Keeps those ids in use.
+        self._storages: dict[UntypedStorage, UntypedStorage] = {}  # Several tensors may refer to one storage.
 
-    def copy_attributes(self, attributes: Iterable[Attribute], shared: Collection[Attribute] = ()) -> None:
-        """Give the target copies of some attributes. Those in ``shared`` are assigned without a copy."""
-        for name, key in attributes:
+    def copy_attributes(self, attributes: Iterable[Attribute]) -> None:
+        """Give the target copies of some attributes. Hooks come last, because they may refer to the others."""
+        for name, key in sorted(attributes, key=lambda attribute: attribute[1].endswith("_hooks")):
             value = vars(self.source.modules[name]).get(key, MISSING)
             values = vars(self.target.modules[name])
             if value is MISSING:
                 values.pop(key, None)
             else:
-                values[key] = value if (name, key) in shared else self(value)
+                values[key] = self(value)
 
     def __call__(self, value: Any) -> Any:
         kind = classify(value)
@@ -67,8 +72,9 @@ class Copier:
         if id(value) in self.source.names:
             return self.target.parts[self.source.names[id(value)]]
         if id(value) not in self._copies:
+            is_shared = self._is_shared is not None and self._is_shared(value)
             self._copied.append(value)
-            self._copies[id(value)] = self._copy(value, kind)
+            self._copies[id(value)] = value if is_shared else self._copy(value, kind)
         return self._copies[id(value)]
 
     def _copy(self, value: Any, kind: Kind) -> Any:
@@ -77,7 +83,7 @@ class Copier:
             return value
         match kind:
             case Kind.REFERENCE:
-                return self._copy_reference(value) if counterpart is None else counterpart
+                return self._redirect(value) if counterpart is None else counterpart
             case Kind.GROUP:
                 return self._copy_group(value)
             case Kind.CONTAINER | Kind.OBJECT:
@@ -98,19 +104,34 @@ class Copier:
         """Return the target's parts by the ``id`` of the source's."""
         return {id(part): self.target.parts[name] for name, part in self.source.parts.items()}
 
-    def _copy_reference(self, reference: Any) -> Any:
-        if type(reference) is weakref.ref and id(reference()) in self.source.locations:  # As in the handle of a hook.
-            counterpart = self._find_counterpart(reference())
-            return reference if counterpart is None else weakref.ref(counterpart)
-        return reference
+    def _redirect(self, value: Any, depth: int = 4) -> Any:
+        """Return a value that refers to the target's objects instead of the source's, without copying any of them.
+
+        This is for keys and closures, which may also refer to objects outside the model, such as a global list.
+        """
+        if id(value) in self._copies:
+            return self._copies[id(value)]
+        if id(value) in self.source.locations and not (self._is_shared and self._is_shared(value)):
+            return self.target.originals.get(self.source.locations[id(value)], value)
+        if depth == 0:  # A function can refer to itself.
+            return value
+
+        redirect = partial(self._redirect, depth=depth - 1)
+        if type(value) is FunctionType:
+            return _change_closure(value, redirect)
+        if type(value) is weakref.ref and redirect(value()) is not value():  # As in the handle of a hook.
+            return weakref.ref(redirect(value()))
+        if classify(value) is Kind.GROUP:
+            members = split_group(value)
+            return _rebuild_if_different(value, members, list(map(redirect, members)))
+        return value
 
     def _copy_opaque(self, value: Any) -> Any:
         return value
 
     def _copy_group(self, group: Any) -> Any:
         members = split_group(group)
-        copies = self._copy_items(members, group)
-        return group if all(map(is_, members, copies)) else rebuild_group(group, copies)
+        return _rebuild_if_different(group, members, self._copy_items(members, group))
 
     # Containers and other objects
 
@@ -138,58 +159,69 @@ class Copier:
 
     def _may_own_resource(self, value: Any) -> bool:
         """Return whether a new object may own a resource, as a writer owns its file and its thread."""
-        pending = [value] if classify(value) is Kind.OBJECT else []
+        if classify(value) is not Kind.OBJECT:
+            return False
+        pending = [value]
         seen = set()
+        has_opaque = False
+        has_part = False
         while pending:
             member = pending.pop()
             kind = classify(member)
             is_long = kind is Kind.CONTAINER and len(member) > LOG_LENGTH
+            has_part |= id(member) in self.source.names
             if id(member) in seen or id(member) in self.source.locations or is_long:
                 continue
-            if has_destructor(member) or (kind is Kind.OPAQUE and not isinstance(member, Tensor)):
-                return True
+            has_opaque |= kind is Kind.OPAQUE and not isinstance(member, Tensor)
+            has_opaque |= has_destructor(member)
             seen.add(id(member))
             pending += get_members(member).values()
-        return False
+        return has_destructor(value) or (has_opaque and not has_part)  # Each view needs its own way to its parts.
 
     def _fill(self, result: Any, container: Any) -> None:
         """Give a container copies of the items of another. A subclass may forbid changes, so this uses its base."""
         if isinstance(container, dict):
-            items = dict(container.items()) if isinstance(container, OrderedDict) else dict.copy(container)
-            keys = self._copy_keys(items)
-            values = self._copy_items(items.values(), container)
-            _refill_dict(result, zip(keys, values))
+            _refill_dict(result, self._copy_pairs(container))
         elif isinstance(container, set):
-            members = self._copy_keys(set(container))
+            members = set(container)
             set.clear(result)
-            set.update(result, members)
+            set.update(result, map(self._redirect, members) if self._has_originals(members) else members)
         else:
             values = self._copy_items(container, container)
             base: Any = deque if isinstance(container, deque) else list
             base.clear(result)
             base.extend(result, values)
 
-    def _copy_keys(self, keys: Collection[Any]) -> Collection[Any]:
-        """Replace the parts of the model among some keys. Other keys stay, because a copy might not equal them."""
-        if self.source.names.keys().isdisjoint(map(id, keys)):
-            return keys
-        return [self(key) if id(key) in self.source.names else key for key in keys]
+    def _copy_pairs(self, container: dict[Any, Any]) -> dict[Any, Any]:
+        """Copy the values of a dict. Its keys are only redirected, because a copy of a key might not equal it."""
+        pairs = dict(container.items()) if isinstance(container, OrderedDict) else dict.copy(container)
+        values = pairs.values()
+        copies = self._copy_items(values, container)
+        if self._has_originals(pairs.keys()):
+            return dict(zip(map(self._redirect, pairs), copies))
+        return pairs if copies is values else dict(zip(pairs, copies))
 
     def _copy_items(self, items: Collection[Any], container: Any) -> Any:
         """Copy each item of a short container. Of a long one, such as a log, copy only the originals."""
         if not are_items_shared(items):
             return list(map(self, list(items)))
-        if id(container) not in self.source.holders:
-            return items
-        return [self(item) if id(item) in self.source.locations else item for item in list(items)]
+        if id(container) in self.source.holders or self._has_originals(items):
+            return [self(item) if id(item) in self.source.locations else item for item in list(items)]
+        return items
+
+    def _has_originals(self, items: Collection[Any]) -> bool:
+        """Return whether the first items of a collection include an original. Searching a log would take too long."""
+        first = islice(items, LOG_LENGTH)
+        return not self.source.locations.keys().isdisjoint(map(id, first))
 
     # Tensors and arrays
 
     def _copy_tensor(self, tensor: Tensor, counterpart: Tensor | None) -> Tensor:
         if is_gpu(tensor.device):  # Another view's stream may own this memory.
             tensor.record_stream(get_current_stream(tensor.device))
-        if (name := self.source.find_base(tensor)) is not None:
-            return _rebase(tensor, self.source.parts[name], self.target.parts[name])
+        base = self.source.find_base(tensor)
+        if base is not None and self(base).stride() == base.stride():
+            return rebase(tensor, base, self(base))
         if counterpart is None or not self._can_overwrite(counterpart, tensor):
             return self._copy_new_tensor(tensor)
         counterpart.untyped_storage().copy_(tensor.untyped_storage())  # Tensors that share it get the values too.
@@ -199,12 +231,23 @@ class Copier:
         """Return whether two original tensors still have their own memory, and the same place in it."""
         is_own_target = counterpart.untyped_storage() in self.target.storages
         is_own_source = tensor.untyped_storage() in self.source.storages
-        return is_own_target and is_own_source and _get_layout(counterpart) == _get_layout(tensor)
+        return is_own_target and is_own_source and get_layout(counterpart) == get_layout(tensor)
 
     def _copy_new_tensor(self, tensor: Tensor) -> Tensor:
-        if tensor.nbytes > LARGE_BYTES and get_version(tensor) == 0:  # Nothing has changed it in place.
+        storage = tensor.untyped_storage()
+        is_large = storage.nbytes() > LARGE_BYTES
+        is_costly = tensor.nbytes > LARGE_BYTES and not (tensor.is_cpu and tensor.is_leaf)  # See clone_storage.
+        if is_costly and get_version(tensor) == 0:  # Nothing has changed it in place.
             return tensor if tensor.is_leaf else tensor.detach()
-        return clone(tensor, tensor.device)
+
+        if storage not in self._storages:
+            is_slice = tensor.nbytes < storage.nbytes()
+            if (is_large and is_slice) or tensor.is_conj() or tensor.is_neg():  # A slice of the dataset, for example.
+                return clone(tensor, tensor.device)
+            self._storages[storage] = clone_storage(tensor)
+        values = tensor.new_empty(0)
+        values.set_(self._storages[storage], tensor.storage_offset(), tensor.shape, tensor.stride())
+        return wrap_like(tensor, values)
 
     def _copy_array(self, array: Any, counterpart: Any) -> Any:
         if counterpart is None or counterpart.shape != array.shape or not counterpart.flags.writeable:
@@ -250,30 +293,32 @@ def has_destructor(value: Any) -> bool:
     return hasattr(type(value), "__del__")
 
 
-def clone(tensor: Tensor, device: torch.device) -> Tensor:
-    """Copy a tensor or a parameter to a device, without its graph."""
-    values = tensor.detach().to(device, copy=True)
-    if isinstance(tensor, nn.Parameter):
-        return nn.Parameter(values, tensor.requires_grad)
-    return values.requires_grad_(tensor.requires_grad and tensor.is_leaf)
-
-
-def _refill_dict(result: dict[Any, Any], pairs: Iterable[tuple[Any, Any]]) -> None:
+def _refill_dict(result: dict[Any, Any], pairs: dict[Any, Any]) -> None:
     if isinstance(result, OrderedDict):
         OrderedDict.clear(result)
-        for key, value in pairs:
+        for key, value in pairs.items():
             OrderedDict.__setitem__(result, key, value)
     else:
         dict.clear(result)
         dict.update(result, pairs)
 
 
-def _rebase(tensor: Tensor, base: Tensor, new_base: Tensor) -> Tensor:
-    """Return the view of ``new_base`` that corresponds to a view of ``base``."""
-    offset = tensor.storage_offset() - base.storage_offset() + new_base.storage_offset()
-    view = new_base.as_strided(tensor.shape, tensor.stride(), offset)
-    return view if tensor.requires_grad else view.detach()
+def _rebuild_if_different(group: Any, members: list[Any], new_members: list[Any]) -> Any:
+    return group if all(map(is_, members, new_members)) else rebuild_group(group, new_members)
 
 
-def _get_layout(tensor: Tensor) -> tuple[Any, ...]:
-    return tensor.shape, tensor.stride(), tensor.storage_offset(), tensor.dtype, tensor.untyped_storage().nbytes()
+def _change_closure(function: FunctionType, change: Callable[[Any], Any]) -> FunctionType:
+    """Apply ``change`` to the outer variables and the defaults of a function. Return a new one if any differs."""
+    old_cells = function.__closure__ or ()
+    cells = []
+    for cell in old_cells:
+        contents = MISSING if cell == CellType() else cell.cell_contents
+        new_contents = change(contents)
+        cells.append(cell if new_contents is contents else CellType(new_contents))
+    defaults = change(function.__defaults__)
+    if defaults is function.__defaults__ and all(map(is_, cells, old_cells)):
+        return function
+
+    result = FunctionType(function.__code__, function.__globals__, function.__name__, defaults, tuple(cells))
+    result.__kwdefaults__ = function.__kwdefaults__
+    return result

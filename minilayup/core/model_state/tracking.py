@@ -4,12 +4,14 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from torch import Tensor
 
-from .attributes import Attribute, Kind, ModelCopy, classify
-from .changes import ChangeDetector, has_same_values
+from .attributes import Attribute, Kind, Location, ModelCopy, classify
+from .changes import ChangeDetector, Group, list_ids
 from .copier import Copier
+from .tensors import has_same_values
 
 
 class ViewState:
@@ -54,7 +56,9 @@ class ThreadState:
         self._by_forward: set[Attribute] = set()  # The attributes that forward passes have changed.
         self._by_backward: set[Attribute] = set()  # Those that have changed between a view's forward passes.
         self._uncertain: set[Attribute] = set()  # Those that a forward pass may have changed.
-        self._large: set[Attribute] = set()  # Those that are too large to copy for every batch.
+        self._large: dict[int, Group] = {}  # The group of each object that is too large to copy, by its id.
+        self._large_locations: dict[int, Location] = {}  # A copy that shares such an object treats it as an original.
+        self._known_views: weakref.WeakSet[ViewState] = weakref.WeakSet()
 
     def run_forward(self, view: ViewState, compute: Callable[[], Tensor]) -> Tensor:
         """Give a view the thread's attributes, and run a forward pass on it."""
@@ -103,7 +107,7 @@ class ThreadState:
             self._move_to(view)
         loss = self._compute_on(view, compute)
         self._by_forward |= view.detector.find_changes()
-        view.detector.ignore_contents(self._by_forward | self._large)  # Further changes to them would tell nothing new.
+        view.detector.ignore_contents(self._by_forward)  # Further changes to them would tell nothing new.
         if self.is_saving or self._by_forward:
             self._save_all(view)
         return loss
@@ -143,14 +147,30 @@ class ThreadState:
         if self.view is not None:
             self.leave()
         view.owner = weakref.ref(self)
-        self._uncertain |= view.detector.untracked
-        self._large.update(view.detector.large)
+        if view not in self._known_views:
+            self._add_view(view)
 
         stays_with_view = self._by_backward - self._by_forward  # The next view needs its own backward pass's changes.
         attributes = (self._by_forward | self._uncertain) - stays_with_view
         if attributes and self.saved is not None:
             self._copy(self.saved, view.model_copy, attributes)
             view.detector.reset()
+
+    def _add_view(self, view: ViewState) -> None:
+        """Note the untracked attributes of a view that is new to the thread, and its large objects."""
+        self._known_views.add(view)
+        self._uncertain |= view.detector.untracked
+        for group in view.detector.large:
+            for value in group.objects:
+                location = view.model_copy.locations.get(id(value), ())
+                self._add_large(value, location, group)
+                if self.saved is not None and location in self.saved.originals:  # It will take the view's place.
+                    self._add_large(self.saved.originals[location], location, group)
+        view.model_copy.locations.update(self._large_locations)
+
+    def _add_large(self, value: Any, location: Location, group: Group) -> None:
+        self._large.update(dict.fromkeys(list_ids(value), group))
+        self._large_locations[id(value)] = location
 
     def _save_all(self, view: ViewState) -> None:
         self._save(view, self._by_forward | self._by_backward | self._uncertain)
@@ -160,22 +180,28 @@ class ThreadState:
             return
         if self.saved is None:
             self.saved = self._create_copy()
+            self.saved.locations.update(self._large_locations)
             self._by_forward |= _compare_large_attributes(view, self.saved)
         self._copy(view.model_copy, self.saved, attributes)
 
     def _copy(self, source: ModelCopy, target: ModelCopy, attributes: set[Attribute]) -> None:
-        # A large attribute that seems constant is shared, as the buffers are. If it changes after all, nothing is lost.
-        shared = self._large - self._by_forward
-        self.copier(source, target).copy_attributes(attributes, shared)
+        copier = self.copier(source, target, self._is_shared if self._large else None)
+        copier.copy_attributes(attributes)
+
+    def _is_shared(self, value: Any) -> bool:
+        """Return whether a value belongs to a large group that seems constant. If it does change, nothing is lost."""
+        group = self._large.get(list_ids(value)[-1])
+        return group is not None and group.attributes.isdisjoint(self._by_forward)
 
 
 def _compare_large_attributes(view: ViewState, initial: ModelCopy) -> set[Attribute]:
     """Return the large attributes whose tensors or arrays differ from their initial values."""
     changed = set()
-    for attribute, objects in view.detector.large.items():
-        for value in objects:
+    for group in view.detector.large:
+        for value in group.objects:
             location = view.model_copy.locations.get(id(value), ())
-            has_numbers = classify(value) in (Kind.TENSOR, Kind.ARRAY) and location in initial.originals
-            if has_numbers and not has_same_values(value, initial.originals[location]):
-                changed.add(attribute)
+            initial_value = initial.originals.get(location)
+            is_comparable = classify(value) in (Kind.TENSOR, Kind.ARRAY) and type(initial_value) is type(value)
+            if is_comparable and not has_same_values(value, initial_value):
+                changed |= group.attributes
     return changed

@@ -27,12 +27,11 @@ from ...core.model_state.attributes import (
     Location,
     classify,
     get_attributes,
-    is_plain_tensor,
     set_attribute,
 )
-from ...core.model_state.changes import has_same_values
 from ...core.model_state.copier import Copier as CoreCopier
-from ...core.model_state.copier import IndependentCopier, are_items_shared, clone, has_destructor
+from ...core.model_state.copier import IndependentCopier, are_items_shared, has_destructor
+from ...core.model_state.tensors import clone, has_same_values, is_plain_tensor
 from ...weights.copying import copy_model, hash_tensors, rebind
 from ...weights.hooks import is_own_hook
 
@@ -64,8 +63,8 @@ class Change(NamedTuple):
     """One difference between two copies of a model.
 
     Attributes:
-        kind: "set" or "delete" for an attribute or an item, "copy" for the values of a tensor, "extend" or "refill"
-            for the items of a container, or "hooks" for the forward hooks of a module.
+        kind: "set" or "delete" for an attribute or an item, "copy" for the values of a tensor or an array, "extend" or
+            "refill" for the items of a container, or "hooks" for the forward hooks of a module.
         location: The location of the attribute, item or container.
         value: The new value, the new items or the module with the hooks. It is not a copy.
     """
@@ -85,8 +84,8 @@ class ModelCopy(attributes.ModelCopy):
 
     def is_weight_view(self, value: Any) -> bool:
         """Return whether a value shares the memory of a trainable parameter. A copy of it would become stale."""
-        name = self.find_base(value) if is_plain_tensor(value) else None
-        return name is not None and self.parts[name].requires_grad
+        base = self.find_base(value) if is_plain_tensor(value) else None
+        return base is not None and id(base) in self.names and base.requires_grad
 
     def duplicate(self, device: torch.device) -> ModelCopy:
         """Return a copy of an unchanged model that shares its weights and buffers, to hold state only."""
@@ -180,8 +179,9 @@ class _Comparison:
         return id(old) in self._before.locations and id(new) in self._after.locations
 
     def _is_in_place(self, old: Any, new: Any) -> bool:
-        """Return whether two tensors can differ only through in-place operations, which other attributes see too."""
-        return is_plain_tensor(new) and self._are_originals(old, new) and _get_format(old) == _get_format(new)
+        """Return whether two tensors or arrays differ at most through in-place operations, which aliases see too."""
+        has_values = classify(new) in (Kind.TENSOR, Kind.ARRAY)
+        return has_values and self._are_originals(old, new) and _get_format(old) == _get_format(new)
 
     def _add_mutable(self, old: Any, new: Any, location: Location) -> None:
         """Compare the contents of two objects once, although several attributes may refer to them."""
@@ -190,7 +190,7 @@ class _Comparison:
         self._partners[id(old)], self._partners[id(new)] = new, old
         if isinstance(new, CONTAINERS):
             return self._add_items(old, new, location) if old or new else None
-        if isinstance(new, Tensor):
+        if isinstance(new, (Tensor, np.ndarray)):
             if not self._is_equal(old, new):
                 self.changes.append(Change("copy", location, new))
             return None
@@ -241,9 +241,8 @@ class _Comparison:
 
     def _is_equal(self, old: Any, new: Any) -> bool:
         """Compare two values of one type."""
-        if isinstance(new, np.ndarray) or (is_plain_tensor(old) and is_plain_tensor(new)):
-            has_objects = isinstance(new, np.ndarray) and new.dtype.hasobject
-            return self._has_same_pickle(old, new) if has_objects else has_same_values(old, new)
+        if {classify(old), classify(new)} <= {Kind.TENSOR, Kind.ARRAY}:
+            return has_same_values(old, new)
         if type(new) in GENERATORS:
             return self._has_same_state(*map(GENERATORS[type(new)][0], (old, new)))
         if isinstance(new, _SINGLETONS):
@@ -269,7 +268,7 @@ def _has_mutable_item(items: list[Any]) -> bool:
     return any(isinstance(item, (Tensor, np.ndarray, *CONTAINERS)) or has_attributes(item) for item in one_per_type)
 
 
-def _get_format(tensor: Tensor) -> tuple[Any, ...]:
+def _get_format(tensor: Any) -> tuple[Any, ...]:
     return tensor.shape, tensor.dtype, tensor.device
 
 
@@ -289,7 +288,7 @@ def _pickle(value: Any) -> bytes:
 
 
 class DeviceCopier(CoreCopier):
-    """The core's copier, for a target that may be on another device. The target also gets its own new closures."""
+    """The core's copier, for a target that may be on another device."""
 
     source: ModelCopy
     target: ModelCopy
@@ -299,10 +298,9 @@ class DeviceCopier(CoreCopier):
             return self.target.device
         return self.target.parts[value.name] if type(value) is Part else super().__call__(value)
 
-    def _copy_reference(self, reference: Any) -> Any:
-        if inspect.isroutine(reference):
-            return rebind(reference, self._map_parts())
-        return super()._copy_reference(reference)
+    def _redirect(self, value: Any, depth: int = 4) -> Any:
+        result = super()._redirect(value, depth)
+        return rebind(result, self._map_parts()) if inspect.isroutine(result) else result  # Also looks inside objects.
 
     def _copy_new_tensor(self, tensor: Tensor) -> Tensor:
         if tensor.is_cpu or tensor.device == self.target.device:
@@ -340,7 +338,7 @@ class Copier(DeviceCopier, IndependentCopier):
                 self._replace_hooks(owner, value)
             elif kind == "copy":
                 with torch.no_grad():  # Unlike .data, this increments the version.
-                    self.target.get(owner, key).copy_(self(value))
+                    self.target.get(owner, key)[...] = self(value)
             elif kind in ("extend", "refill"):
                 container = self.target.get(owner, key)
                 if kind == "refill":

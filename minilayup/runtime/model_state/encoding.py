@@ -23,7 +23,8 @@ import torch
 from torch import Tensor, nn
 
 from ...core.gpu import is_gpu
-from ...core.model_state.attributes import MISSING, Location, get_attributes, is_plain_tensor, set_attribute
+from ...core.model_state.attributes import MISSING, Location, get_attributes, set_attribute
+from ...core.model_state.tensors import is_plain_tensor
 from ...errors import warn
 from .changes import GENERATORS, RESOURCES, Change, Copier, ModelCopy, Part, has_attributes, list_hooks
 
@@ -79,7 +80,7 @@ def encode(changes: list[Change], source: ModelCopy) -> Record:
         if cls is torch.dtype:
             return ["dtype", str(value).removeprefix("torch.")]
         if isinstance(value, dict):
-            factory = getattr(getattr(value, "default_factory", None), "__name__", None)
+            factory = getattr(value.default_factory, "__name__", None) if isinstance(value, defaultdict) else None
             return ["dict", name, [[convert(key), convert(item)] for key, item in list(value.items())], factory]
         if issubclass(cls, (deque, *_SEQUENCES.values())):
             return ["items", name, list(map(convert, list(value))), getattr(value, "maxlen", None)]

@@ -76,11 +76,12 @@ class ThreadState(tracking.ThreadState):
     def _classify_loaded_changes(self, view: ViewState) -> None:
         """Note the attributes in a checkpoint, which does not say what kind of pass has changed them."""
         assert self.saved is not None
+        large = set().union(*(group.attributes for group in view.detector.large))
         for change in find_changes(self._initial, self.saved):
             name, key = change.location[:2]
             if change.kind == "hooks":
                 self._uncertain.update((name, table) for table in HOOK_TABLES)
-            elif key == "_buffers" or (name, key) in view.detector.large:  # Later passes would not reveal it.
+            elif key == "_buffers" or (name, key) in large:  # Later passes would not reveal it.
                 self._by_forward.add((name, key))
             else:
                 self._uncertain.add((name, key))
@@ -88,12 +89,12 @@ class ThreadState(tracking.ThreadState):
     @contextmanager
     def read(self) -> Iterator[Any]:
         """Yield a model with the state after the latest complete forward pass, or None if it is the initial one."""
-        view: Any = self.view
+        saved = self.saved
         is_locked = self.lock.acquire(blocking=False)
-        if not is_locked and self._timeout and (self.saved or (view and find_changes(self._initial, view.model_copy))):
+        if not is_locked and self._timeout and (saved is not None or self._has_view_changed()):
             is_locked = self.lock.acquire(timeout=self._timeout)
         if not is_locked:
-            yield self.saved
+            yield saved
             return
         try:
             synchronize([self._device])
@@ -102,6 +103,10 @@ class ThreadState(tracking.ThreadState):
             synchronize([self._device])
         finally:
             self.lock.release()
+
+    def _has_view_changed(self) -> bool:
+        view: Any = self.view
+        return view is not None and bool(find_changes(self._initial, view.model_copy))
 
 
 class TrackedLoss:

@@ -16,7 +16,7 @@ the batches of all ranks. Each batch is weighted by its number of indices, even 
 Other test data of a custom task are evaluated at the training batch size. To save time, a model with over 32 MiB of
 weights and far smaller activations gets larger batches. That requires test data in tensors, and a metric from
 ``tasks.classification_*``. A model whose forward pass changes its attributes, such as a hidden state, always gets
-batches of exactly the training size, and a smaller last one if it accepts that.
+batches of exactly the training size, and a smaller last one. `score` says what happens if it rejects that.
 """
 
 import math

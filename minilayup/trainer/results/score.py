@@ -1,7 +1,8 @@
 """Evaluation of a model on the test set, in a loader's batches or in batches that fit wherever training fits."""
 
+import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
@@ -78,21 +79,32 @@ def score(model: nn.Module, task: Task, size: int, has_state: bool = False) -> f
 
     The model runs in evaluation mode on the batches of `split_test_set`. Each batch is weighted by its size. A model
     that ``has_state`` may carry one hidden state per sample from training, so its batches have exactly ``size``
-    samples. If it rejects the smaller last batch, that batch is left out.
+    samples. If it cannot score the smaller last batch, it gets the usual batches. If that fails too, the last batch is
+    left out.
     """
+    batches = split_test_set(task, size, is_exact=has_state)
+    has_remainder = has_state and not task.test._batch_sizes and len(batches[-1]) < len(batches[0])
+    if not has_remainder:
+        return _score_batches(model, task, batches)
+
+    for candidate in (batches, split_test_set(task, size)):
+        with suppress(Exception):  # An error that the batch size does not cause is raised below.
+            if math.isfinite(value := _score_batches(model, task, candidate)):
+                return value
+    value = _score_batches(model, task, batches[:-1])
+    if math.isfinite(value):
+        warn(f"The scores leave out the last {len(batches[-1])} test samples. The model needs batches of {size}.")
+    return value
+
+
+def _score_batches(model: nn.Module, task: Task, batches: Sequence[Tensor]) -> float:
     device = device_of(model)
     total = 0.0
     samples = 0
     with eval_mode(model):
-        for indices in split_test_set(task, size, is_exact=has_state):
+        for indices in batches:
             batch, count = load_test_batch(task, indices, device)
-            try:
-                total += count * score_batch(task, model, batch)
-            except RuntimeError as error:
-                if not (has_state and samples and count < size) or task.test._batch_sizes:
-                    raise
-                warn(f"The scores leave out the last {count} test samples, because the model needs {size}: {error}")
-                break
+            total += count * score_batch(task, model, batch)
             samples += count
     return total / samples
 

@@ -19,7 +19,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup import core
-from minilayup.core.model_state import changes
+from minilayup.core.model_state import snapshots
 from minilayup.core.model_state.attributes import LARGE_BYTES
 from minilayup.core.model_state.changes import LARGE_ITEMS
 
@@ -255,13 +255,83 @@ def test_cached_view_of_a_weight_gets_gradients_in_every_view(trainer):
     assert is_own[-STEPS:] == [True] * STEPS
 
 
+@in_process
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_large_tensor_may_change_late_although_autograd_has_saved_it(is_lazy, trainer):
+    def use(model, batch):
+        model.steps += 1
+        if not hasattr(model, "bank"):
+            model.bank = torch.ones(LARGE_BYTES)
+        if model.steps > 5:
+            model.bank.data += 1
+        factor = torch.ones((), requires_grad=True)
+        expected = model.bank[0].item()
+        factor.register_hook(lambda grad: seen.append(grad == expected))
+        return loss(model, batch) + model.bank[0] * factor
+
+    seen = []
+    model = with_attributes(steps=0) if is_lazy else with_attributes(steps=0, bank=torch.ones(LARGE_BYTES))
+    assert fit(trainer, model, use).bank[0] == STEPS - 4
+    assert seen[-STEPS:] == [True] * STEPS
+
+
+# References between attributes
+
+
+@every_trainer
+@one_or_several_views
+@pytest.mark.parametrize("start", [0, 5])
+def test_attributes_with_a_common_large_object_keep_it(start, views, trainer, tmp_path):
+    def use(model, batch):
+        model.steps += 1
+        model.latest = model.config.schedule
+        model.config.schedule["scale"] += model.steps > start
+        model[0].table += model.steps > start
+        assert model[0].schedule is model.latest is model.config.schedule
+        assert model[0].table is model.config.table
+        return loss(model, batch)
+
+    model = with_attributes(steps=0, config=SimpleNamespace(table=np.zeros(LARGE_BYTES // 4), schedule={"scale": 0}))
+    model[0].schedule, model[0].table = model.config.schedule, model.config.table
+    is_saved = trainer == "virtual"
+    options = {"save": tmp_path / "run.pt", "save_every": 8 * BATCH} if is_saved else {}
+    trained = fit(trainer, model, use, views, **options)
+    assert trained[0].schedule["scale"] == trained.config.schedule["scale"] == STEPS - start
+    assert trained[0].table[0] == trained.config.table[0] == STEPS - start
+
+
+@in_process
+def test_what_a_pass_creates_refers_to_the_current_view(trainer):
+    def use(model, batch):
+        if not hasattr(model, "features"):
+            model.features = features = {}
+            model[0].register_forward_hook(lambda _, inputs, output: features.update(first=output))
+            model[1].register_forward_hook(lambda _, inputs, output: setattr(model, "second", output))
+            model.helper = SimpleNamespace(layer=model[2], rng=random.Random(0))
+            model.weights = [model[0].weight] * 100
+            model.total = torch.zeros(2)
+            model.first_total = model.total[:1]
+        model.total += 1
+        value = loss(model, batch)
+        assert model.features["first"].requires_grad
+        assert model.second.requires_grad
+        assert model.helper.layer is model[2]
+        assert model.weights[-1] is model[0].weight
+        assert model.first_total == model.total[0]
+        return value
+
+    trained = fit(trainer, with_attributes(), use)
+    assert trained.helper.layer is trained[2]
+    assert trained.weights[-1] is trained[0].weight
+
+
 # Cost
 
 
 @in_process
 def test_large_constants_are_neither_compared_nor_copied_for_each_batch(trainer, monkeypatch):
     sizes, values = [], []
-    have_changed = changes._Items.have_changed
+    have_changed = snapshots.Items.have_changed
 
     def measure(items):
         sizes.append(len(items._items))
@@ -272,7 +342,7 @@ def test_large_constants_are_neither_compared_nor_copied_for_each_batch(trainer,
         values.append((id(model.words), id(model.table)))
         return loss(model, batch)
 
-    monkeypatch.setattr(changes._Items, "have_changed", measure)
+    monkeypatch.setattr(snapshots.Items, "have_changed", measure)
     words = {f"word {index}" for index in range(LARGE)}
     trained = fit(trainer, with_attributes(steps=0, words=words, table=np.zeros(LARGE_BYTES)), use)
     assert (trained.steps, trained.words) == (STEPS, words)
@@ -354,6 +424,18 @@ def test_last_test_batch_is_left_out_only_if_a_model_with_state_rejects_it():
     with pytest.warns(UserWarning, match="leave out the last 3 test samples"):
         result = train(lu.Task(lambda: Recurrent(accepts_fewer=False), (X, Y), test, loss), evaluate_every=len(X))
     assert result.score == pytest.approx(loss(result.model.eval(), (test[0][:BATCH], test[1][:BATCH])).item())
+
+
+@pytest.mark.parametrize("metric", [lambda y: y.std(0).sum(), lambda y: y.squeeze(0)[:, 0].sum()], ids=["NaN", "error"])
+def test_model_with_state_is_scored_on_all_samples_if_it_needs_several_per_batch(metric):
+    def use(model, batch):
+        model.features = model(batch[0])
+        sizes.append(len(batch[0]))
+        return metric(model.features)
+
+    sizes = []
+    assert np.isfinite(train(lu.Task(mlp, (X, Y), (X[:17], Y[:17]), use), evaluate_every=len(X)).score)
+    assert sizes[-2:] == [9, 8]
 
 
 # Activation checkpointing
