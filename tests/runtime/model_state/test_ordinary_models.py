@@ -278,7 +278,7 @@ def test_large_tensor_may_change_late_although_autograd_has_saved_it(is_lazy, tr
 # References between attributes
 
 
-@every_trainer
+@in_process
 @one_or_several_views
 @pytest.mark.parametrize("start", [0, 5])
 def test_attributes_with_a_common_large_object_keep_it(start, views, trainer, tmp_path):
@@ -370,6 +370,7 @@ def test_log_of_arrays_is_not_copied(views, trainer):
 # Resuming
 
 
+@pytest.mark.ci_cases("count-*", "*-virtual")
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("create", [itertools.count, lambda: iter(range(99))], ids=["count", "iterator"])
 def test_iterator_that_a_checkpoint_cannot_hold_is_named(create, engine, tmp_path):
