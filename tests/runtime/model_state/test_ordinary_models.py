@@ -325,6 +325,19 @@ def test_what_a_pass_creates_refers_to_the_current_view(trainer):
     assert trained.weights[-1] is trained[0].weight
 
 
+@one_or_several_views
+def test_hooks_of_the_runtime_are_not_the_models_state(views):
+    def constrain(model, batch):
+        model[0].weight.data = model[0].weight.data.clamp(-1, 1)  # The runtime watches that with forward hooks.
+        if not model[0]._forward_hooks:
+            model[0].register_forward_hook(lambda *_: None)
+        return loss(model, batch)
+
+    trained = fit("virtual", with_attributes(), constrain, views)
+    assert [len(module._forward_pre_hooks) for module in trained.modules()] == [0] * 6
+    assert len(trained[0]._forward_hooks) == 1
+
+
 # Cost
 
 
