@@ -33,7 +33,7 @@ _getters: dict[CodeType, Callable[[], Tensor]] = {}  # The get_rng_state that be
 
 
 class Mode(Enum):
-    """How the threads of a run share the RNG."""
+    """The way in which the threads of a run share the RNG."""
 
     UNDECIDED = auto()  # They take turns until the first forward pass has ended.
     EXCLUSIVE = auto()  # Only one computes at a time, because they take turns or because there is only one.

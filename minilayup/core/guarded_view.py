@@ -20,7 +20,7 @@ from .view import View
 
 
 class Guards:
-    """What the guarded views of one run share.
+    """The state that the guarded views of one run share.
 
     Attributes:
         model: The user's model.

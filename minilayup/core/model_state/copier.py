@@ -142,7 +142,7 @@ class Copier:
                 return self._copy_opaque(value)
             try:
                 result = copy.copy(value)
-            except TypeError, RuntimeError:  # Its class refuses.
+            except Exception:  # Classes refuse in many ways. Such an object is passed on as it is.
                 return value
             if result is value:
                 return value

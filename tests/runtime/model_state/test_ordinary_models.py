@@ -84,12 +84,17 @@ class Writer:
         self.file.close()
 
 
+class Client:
+    def __reduce_ex__(self, protocol):
+        raise ValueError("This client cannot be copied.")
+
+
 @in_process
 @one_or_several_views
 def test_model_that_creates_what_cannot_be_copied_is_returned(views, trainer):
     def use(model, batch):
         if not hasattr(model, "writer"):
-            model.writer = Writer()
+            model.writer, model.client = Writer(), Client()
             model.things = {"lock": threading.Lock(), "numbers": (number for number in itertools.count())}
         with model.things["lock"]:
             model.writer.lines.append(next(model.things["numbers"]))
