@@ -104,6 +104,7 @@ def test_hogwild_has_the_attributes_of_worker_0():
     assert describe(result.model) == replay([remember_batch, attribute], [BATCHES[index] for index in own])
 
 
+@pytest.mark.ci_cases("live-*", "stashed-virtual")
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("method", [lu.PDASGD(), lu.PDASGD(weights="stashed")], ids=["live", "stashed"])
 def test_forward_thread_takes_its_state_from_view_to_view(method, engine, tmp_path):
@@ -318,6 +319,7 @@ def test_worker_process_sends_each_item_of_a_log_once_for_the_evaluations(monkey
     assert sizes == [80, 80, 80, 240]
 
 
+@pytest.mark.ci_cases("12000")
 @pytest.mark.parametrize("count", [12_000, slow_case(1_200_000)])
 def test_long_log_trains_and_saves(count, tmp_path):
     def log_many(self, mean):
@@ -376,6 +378,7 @@ def train_rank(method, path):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("LayUp*")
 @pytest.mark.parametrize("method", [lu.SyncSGD(2), lu.LayUp(2)], ids=str)
 def test_all_ranks_return_the_state_of_rank_0(method, tmp_path):
     first, second = lu.launch(train_rank, 2, method, tmp_path / "run.pt")
