@@ -15,7 +15,7 @@ import hashlib
 import inspect
 import threading
 from ast import literal_eval
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import count, pairwise
 from types import CellType, FunctionType, MethodType, ModuleType
@@ -33,7 +33,7 @@ is_alias = torch._C._is_alias_of  # type: ignore[attr-defined]
 _LAZY_CLONE_LOCK = threading.Lock()  # The first lazy clone modifies its source's storage object.
 
 
-def _reduce_count(counter: count[Any]) -> tuple[Any, ...]:
+def _reduce_count(counter: Iterator[Any]) -> tuple[Any, ...]:
     """Describe an ``itertools.count`` by its next value and its step, which only its ``repr`` shows."""
     arguments = repr(counter).removeprefix("count(").removesuffix(")")
     return count, literal_eval(f"({arguments},)")

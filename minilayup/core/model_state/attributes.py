@@ -29,6 +29,9 @@ list_slots: Callable[[type], list[str]] = lru_cache(maxsize=1024)(copyreg._slotn
 # Each view has its own parameters, and its own versions of these methods.
 NOT_STATE = {"_parameters", "forward", "flatten_parameters", "_compiled_call_impl"}
 
+# The dicts and sets that every module has, most of them for hooks. PyTorch never replaces them.
+TABLES = [key for key, value in vars(nn.Module()).items() if isinstance(value, (dict, set)) and key not in NOT_STATE]
+
 
 class Kind(Enum):
     """The kinds of object that an attribute can refer to."""
@@ -164,19 +167,27 @@ class ModelCopy:
 
         self.originals: dict[Location, Any] = {}
         self.locations: dict[int, Location] = {}
+        self._has_all_tables = False
         self._find_originals()
 
         inside = [value for value in self.originals.values() if id(value) not in self.names]
         self.holders = {id(value) for value in inside if self._holds_original(value)}
         self.storages = {value.untyped_storage() for value in inside if classify(value) is Kind.TENSOR}
 
-    def get_values(self) -> dict[Attribute, Any]:
-        """Return the current value of each attribute."""
-        values = {}
+    def iter_values(self) -> Iterator[tuple[Attribute, Any]]:
+        """Yield each attribute with its current value."""
         for name, module in self.modules.items():
-            for key in sorted(vars(module).keys() - NOT_STATE):
-                values[name, key] = vars(module)[key]
-        return values
+            for key, value in sorted(vars(module).items()):
+                if key not in NOT_STATE:
+                    yield (name, key), value
+
+    def add_empty_tables(self) -> None:
+        """Count the tables that were empty among the originals. Only a model that exchanges state needs that."""
+        if not self._has_all_tables:
+            for attribute, value in self.iter_values():
+                if attribute[1] in TABLES:
+                    self._add_original(attribute, value)
+            self._has_all_tables = True
 
     def find_base(self, tensor: Tensor) -> Tensor | None:
         """Return the original tensor of which a new tensor is a view, as ``weight.T`` is of ``weight``, or None."""
@@ -188,7 +199,9 @@ class ModelCopy:
     def _find_originals(self) -> None:
         for name, part in self.parts.items():
             self._add_original((name,), part)
-        for attribute, value in self.get_values().items():
+        for attribute, value in self.iter_values():
+            if is_empty_table(attribute, value):  # There are so many that they wait for `add_empty_tables`.
+                continue
             for keys, member in walk(value, known=self.locations):
                 self._add_original(attribute + keys, member)
 
@@ -204,10 +217,15 @@ class ModelCopy:
     @cached_property
     def _tensors_by_storage(self) -> dict[UntypedStorage, list[Tensor]]:
         tensors = defaultdict(list)
-        for value in self.originals.values():
+        for value in list(self.originals.values()):
             if is_plain_tensor(value):
                 tensors[value.untyped_storage()].append(value)
         return tensors
+
+
+def is_empty_table(attribute: Attribute, value: Any) -> bool:
+    """Return whether an attribute is one of the `TABLES`, and has no entries."""
+    return attribute[1] in TABLES and not value
 
 
 def _is_compiled(module: nn.Module) -> bool:
@@ -222,10 +240,9 @@ def walk(value: Any, known: Container[int]) -> Iterator[tuple[Location, Any]]:
         value: The value to search.
         known: The ids of objects that are yielded, but not searched.
     """
-    pending: deque[tuple[Location, Any]] = deque([((), value)])
+    pending: list[tuple[Location, Any]] = [((), value)]
     seen = set()
-    while pending:
-        keys, value = pending.popleft()
+    for keys, value in pending:  # The list grows until it has everything.
         if id(value) in seen or classify(value) is Kind.CONSTANT:
             continue
         seen.add(id(value))

@@ -1,11 +1,9 @@
 """Noticing which attributes of a view's model a pass has changed, at a cost that is low enough for every batch."""
 
-from collections import OrderedDict
-from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from .attributes import LARGE_BYTES, MISSING, NOT_STATE, Attribute, Kind, ModelCopy, classify, walk
+from .attributes import LARGE_BYTES, MISSING, NOT_STATE, Attribute, Kind, ModelCopy, classify, is_empty_table, walk
 from .snapshots import Items, Snapshot
 
 LARGE_ITEMS = 10_000  # More items than this take too long to compare for every batch.
@@ -42,13 +40,10 @@ class ChangeDetector:
         # A quick test for any assignment. Only then does the slower comparison with _assigned find the attributes.
         self._values = Items([vars(module).values() for module in copy.modules.values()])
         self._snapshots: dict[Group, Snapshot] = {}
-        self._empty: dict[Group, Collection[Any]] = {}  # Each module has a dozen empty tables for its hooks.
-        for group in _find_groups(copy.get_values(), copy):
-            first, *others = group.objects
-            if not others and type(first) in (dict, OrderedDict, set) and not first:
-                self._empty[group] = first
-            else:
-                self._watch(group)
+
+        self._empty_tables = [value for attribute, value in copy.iter_values() if is_empty_table(attribute, value)]
+        for group in _find_groups(copy):
+            self._watch(group)
 
     def find_changes(self) -> set[Attribute]:
         """Return the attributes that have changed since the previous call."""
@@ -58,12 +53,8 @@ class ChangeDetector:
                 snapshot.record()
                 changed |= group.attributes
 
-        if any(self._empty.values()):  # A container that was empty now has items.
-            filled = [group for group, container in self._empty.items() if container]
-            for group in filled:
-                del self._empty[group]
-                self._snapshots[group] = Snapshot(group.objects)
-                changed |= group.attributes
+        if any(self._empty_tables):  # A pass has registered a hook, for example.
+            changed |= self._watch_filled_tables()
         return changed
 
     def reset(self) -> None:
@@ -88,6 +79,17 @@ class ChangeDetector:
         if is_large or not snapshot.is_complete:
             self.untracked |= group.attributes
 
+    def _watch_filled_tables(self) -> set[Attribute]:
+        """Take a snapshot of each table that is no longer empty, and return those attributes."""
+        filled = {id(table) for table in self._empty_tables if table}
+        self._empty_tables = [table for table in self._empty_tables if id(table) not in filled]
+        attributes = set()
+        for attribute, value in self._copy.iter_values():
+            if id(value) in filled:
+                self._snapshots[Group({attribute}, [value])] = Snapshot([value])
+                attributes.add(attribute)
+        return attributes
+
     def _find_assignments(self) -> set[Attribute]:
         self._values.record()
         changed = set()
@@ -101,11 +103,13 @@ class ChangeDetector:
         return changed
 
 
-def _find_groups(values: Mapping[Attribute, Any], copy: ModelCopy) -> list[Group]:
+def _find_groups(copy: ModelCopy) -> list[Group]:
     """Group the attributes that hold anything that can change."""
     groups: dict[int, Group] = {}  # By the id of each object, and of each tensor's storage.
     known = set(copy.names)
-    for attribute, value in values.items():
+    for attribute, value in copy.iter_values():
+        if is_empty_table(attribute, value):
+            continue
         group = Group({attribute})
         for _, member in walk(value, known):
             if id(member) in copy.names:

@@ -48,6 +48,8 @@ class Copier:
     """
 
     def __init__(self, source: ModelCopy, target: ModelCopy, is_shared: Callable[[Any], bool] | None = None) -> None:
+        source.add_empty_tables()
+        target.add_empty_tables()
         self.source = source
         self.target = target
         self._is_shared = is_shared

@@ -46,7 +46,7 @@ def _copy_with_attributes(module: nn.Module, state: ThreadState, is_final: bool)
         result = copy.deepcopy(module)
         if source is not None:
             target = ModelCopy(result)
-            attributes = [*source.get_values(), *target.get_values()]  # Training may have added and deleted some.
+            attributes = dict([*source.iter_values(), *target.iter_values()])  # Training may add and delete some.
             copier = FinalCopier(source, target) if is_final else IndependentCopier(source, target)
             copier.copy_attributes(attributes)
     return result

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from datetime import date, timedelta
 from enum import Enum
+from functools import cached_property
 from itertools import compress, count, islice
 from numbers import Number
 from operator import is_, is_not
@@ -80,7 +81,11 @@ class ModelCopy(attributes.ModelCopy):
     def __init__(self, model: nn.Module, device: torch.device | None = None) -> None:
         super().__init__(model)
         self.device = device or next(model.parameters()).device
-        self.keys = {key: Part(name) for key, name in self.names.items()}
+
+    @cached_property
+    def keys(self) -> dict[int, Part]:
+        """The `Part` of each module, parameter and buffer, by its ``id``."""
+        return {key: Part(name) for key, name in self.names.items()}
 
     def is_weight_view(self, value: Any) -> bool:
         """Return whether a value shares the memory of a trainable parameter. A copy of it would become stale."""

@@ -128,7 +128,7 @@ class TrackedLoss:
 
     def __call__(self, model: nn.Module, data: Any) -> Tensor:
         state = self._states.get_own(self._layer, self._device)
-        return state.run_forward(self._view, partial(self._loss, model, data))
+        return state.run_forward(self._view, lambda: self._loss(model, data))
 
 
 class ModelStates:

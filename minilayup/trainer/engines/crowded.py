@@ -52,10 +52,13 @@ class CrowdedObserver(VirtualObserver):
 
     def on_pass_start(self, view: View, kind: str) -> None:
         self._computed[view].clear()
-        self._passes += 1
-        if self._passes % TRIM_EVERY == 0:
-            trim_heap()
         super().on_pass_start(view, kind)
+
+    def on_pass_end(self, view: View, kind: str) -> None:
+        super().on_pass_end(view, kind)
+        self._passes += 1
+        if self._passes % TRIM_EVERY == 0:  # After a pass, so that the last ones also return their memory.
+            trim_heap()
 
     def on_layer_computed(self, view: View, kind: str, index: int) -> None:
         if kind == "backward":
