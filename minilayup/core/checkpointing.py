@@ -77,7 +77,7 @@ class Turns:
 class RewindGuard:
     """A context for a backward pass on a device, during which other threads compute. It rejects a rewind of the RNG.
 
-    PyTorch has no hook for that, and searching each batch's graph would slow down a small model by a tenth. So this
+    PyTorch has no hook for that, and one on all autograd nodes would slow down a small model by a tenth. So this
     uses `sys.monitoring`, which calls back when ``set_rng_state`` starts, and costs nothing otherwise.
     """
 

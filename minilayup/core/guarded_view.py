@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from .checkpointing import Mode, RewindGuard, Turns
 from .gpu import GPUView
 from .model_state.attributes import ModelCopy
-from .model_state.result import ThreadStates, copy_model
+from .model_state.result import ThreadStates, copy_with_state
 from .model_state.tracking import ThreadState, ViewState
 from .replica import Replica
 from .threads import ThreadGroup
@@ -45,9 +45,9 @@ class Guards:
         """Return an iterator that loads each batch in its thread's turn, because loading may draw random numbers."""
         return _load_in_turns(iter(batches), self.turns)
 
-    def copy_model(self, replicas: Sequence[Replica]) -> nn.Module:
+    def copy_with_state(self, replicas: Sequence[Replica]) -> nn.Module:
         """Return a new model with the first thread's attributes, and the replicas' mean BatchNorm statistics."""
-        return copy_model(replicas, self._states, self._is_finished)
+        return copy_with_state(replicas, self._states, self._is_finished)
 
     def get_state(self, replica: Replica) -> ThreadState:
         """Return the calling thread's model state for a replica."""

@@ -161,7 +161,7 @@ class Run:
 
     def average(self) -> nn.Module:
         """Return a new model with the mean weights and BatchNorm statistics, and all other state from worker 0."""
-        averaged = self._guards.copy_model(self.replicas)  # Has everything but the weights.
+        averaged = self._guards.copy_with_state(self.replicas)  # Has everything but the weights.
         average_weights(self.replicas, averaged)
         return averaged
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from .. import core, rules
 from ..core.all_reduce import Bucket
-from ..core.model_state.result import copy_model
+from ..core.model_state.result import copy_with_state
 from ..core.replica import average_weights
 from ..core.threads import ThreadFunction
 from ..core.view import Loss
@@ -207,7 +207,7 @@ class _CoreRun:
         vars(self)[name] = value
 
     def average(self) -> nn.Module:
-        averaged = copy_model(self._run.replicas, states={}, is_final=False)  # The runtime has its own states.
+        averaged = copy_with_state(self._run.replicas, states={}, is_final=False)  # The runtime has its own states.
         average_weights(self._run.replicas, averaged)
         return self._run.model_states.apply_to(averaged)
 

@@ -15,7 +15,7 @@ from .tracking import ThreadState
 ThreadStates = dict[str, ThreadState]  # The states of the threads that use one replica, by the name of the thread.
 
 
-def copy_model(replicas: Sequence[Replica], states: Mapping[Replica, ThreadStates], is_final: bool) -> nn.Module:
+def copy_with_state(replicas: Sequence[Replica], states: Mapping[Replica, ThreadStates], is_final: bool) -> nn.Module:
     """Return a copy of the first replica's module, with the first thread's attributes and the mean statistics.
 
     Args:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from .attributes import Kind, classify, has_dict, list_slots
-from .tensors import allows_lazy_clone, differs_from_lazy_clone, get_version, has_same_values
+from .tensors import allows_lazy_clone, are_identical, differs_from_lazy_clone, get_version
 
 
 class Items:
@@ -75,7 +75,7 @@ class Snapshot:
             return True
         if any(map(differs_from_lazy_clone, self._lazy, self._lazy_clones)):  # Writing to .data keeps the version.
             return True
-        return not all(map(has_same_values, self._compared, self._copies))
+        return not all(map(are_identical, self._compared, self._copies))
 
 
 def _are_private(objects: list[Any]) -> bool:

@@ -34,7 +34,7 @@ def rebase(tensor: Tensor, base: Tensor, new_base: Tensor) -> Tensor:
 
 
 def get_layout(tensor: Tensor) -> tuple[Any, ...]:
-    """Return what says where each element of a tensor is in its storage."""
+    """Return a tensor's shape, stride, offset and dtype, and the size of its storage."""
     return tensor.shape, tensor.stride(), tensor.storage_offset(), tensor.dtype, tensor.untyped_storage().nbytes()
 
 
@@ -43,7 +43,7 @@ def get_version(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
-def has_same_values(first: Any, second: Any) -> bool:
+def are_identical(first: Any, second: Any) -> bool:
     """Return whether two tensors or two arrays are equal. Unlike with ``==``, a NaN equals itself."""
     if first.shape != second.shape or first.dtype != second.dtype:
         return False
@@ -70,8 +70,8 @@ def allows_lazy_clone(tensor: Tensor) -> bool:
 
 def differs_from_lazy_clone(tensor: Tensor, clone: Tensor) -> bool:
     """Return whether a tensor has changed since it was cloned. This reads values only after a write."""
-    get_address = torch._C._data_address  # type: ignore[attr-defined]  # Unlike data_ptr(), it is no write.
-    return get_address(tensor) != get_address(clone) and not has_same_values(tensor, clone)
+    get_address = torch._C._data_address  # type: ignore[attr-defined]  # data_ptr() would count as a write.
+    return get_address(tensor) != get_address(clone) and not are_identical(tensor, clone)
 
 
 def clone(tensor: Tensor, device: torch.device) -> Tensor:

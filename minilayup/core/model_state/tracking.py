@@ -11,7 +11,7 @@ from torch import Tensor
 from .attributes import Attribute, Kind, Location, ModelCopy, classify
 from .changes import ChangeDetector, Group, list_ids
 from .copier import Copier
-from .tensors import has_same_values
+from .tensors import are_identical
 
 
 class ViewState:
@@ -202,6 +202,6 @@ def _compare_large_attributes(view: ViewState, initial: ModelCopy) -> set[Attrib
             location = view.model_copy.locations.get(id(value), ())
             initial_value = initial.originals.get(location)
             is_comparable = classify(value) in (Kind.TENSOR, Kind.ARRAY) and type(initial_value) is type(value)
-            if is_comparable and not has_same_values(value, initial_value):
+            if is_comparable and not are_identical(value, initial_value):
                 changed |= group.attributes
     return changed

@@ -32,7 +32,7 @@ from ...core.model_state.attributes import (
 )
 from ...core.model_state.copier import Copier as CoreCopier
 from ...core.model_state.copier import IndependentCopier, are_items_shared, has_destructor
-from ...core.model_state.tensors import clone, has_same_values, is_plain_tensor
+from ...core.model_state.tensors import are_identical, clone, is_plain_tensor
 from ...weights.copying import copy_model, hash_tensors, rebind
 from ...weights.hooks import is_own_hook
 
@@ -176,8 +176,10 @@ class _Comparison:
             self._set_unless(self._is_equal(old, new), new, location)
 
     def _set_unless(self, is_equal: bool, new: Any, location: Location) -> None:
+        if is_equal:
+            return
         is_weight_view = len(location) == 2 and self._after.is_weight_view(new)  # Each copy builds its own.
-        if not is_equal and not is_weight_view:
+        if not is_weight_view:
             self.changes.append(Change("set", location, new))
 
     def _are_originals(self, old: Any, new: Any) -> bool:
@@ -247,7 +249,7 @@ class _Comparison:
     def _is_equal(self, old: Any, new: Any) -> bool:
         """Compare two values of one type."""
         if {classify(old), classify(new)} <= {Kind.TENSOR, Kind.ARRAY}:
-            return has_same_values(old, new)
+            return are_identical(old, new)
         if type(new) in GENERATORS:
             return self._has_same_state(*map(GENERATORS[type(new)][0], (old, new)))
         if isinstance(new, _SINGLETONS):
