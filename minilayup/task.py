@@ -12,9 +12,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from .data.batches import tensors
+from .data.batches import map_tensors, tensors, upload
 from .data.sampler import Stream, shards
-from .data.samples import Rows, is_tensor_data
+from .data.samples import Rows, is_tensor_data, to_leaf
 from .errors import ArgumentError, get_signature, number, warn
 from .host.process_state import RNG_LOCK, preserve_global_state
 from .weights.copying import check_untied, copy_model, keep_on_gpu
@@ -49,7 +49,8 @@ class Task:
             each run. It trains as after ``model.train()``, including any overrides of that method. Submodules in
             evaluation mode stay in it, unless the model itself is in that mode, as ``from_pretrained`` returns it.
         train: Training data: tensors, a list of samples, a map-style Dataset or a `DataLoader`. It is wrapped in
-            `Rows`. A loader provides its samples, its ``collate_fn``, and defaults for ``batch_size`` and ``shuffle``.
+            `Rows`. A loader provides its samples, its ``collate_fn``, its worker processes, and defaults for
+            ``batch_size`` and ``shuffle``.
         test: Test data, in any of the same forms. A loader's own batches are evaluated.
         loss: Function ``(module, batch)`` that returns the mean loss of the batch as a scalar tensor.
         accuracy: Function ``(module, batch)`` that returns the fraction of correct predictions as a scalar tensor.
@@ -124,7 +125,15 @@ class Task:
             seed: Seed of the run.
             index: Index of the batch in the run. Together with ``seed``, it determines the augmentation.
         """
+        if self.train._prefetcher is not None:
+            [loaded] = self.train._map(Rows._collate, [rows], seed_key=(seed, index))
+            return self._finish_batch(loaded, torch.device(device), seed, index)
         batch = self.train.batch_on(rows, torch.device(device))
+        return batch if self.augment is None else self.augment(batch, seed, index)
+
+    def _finish_batch(self, loaded: Any, device: torch.device, seed: int, index: int) -> Any:
+        """Move a batch from a loading process to ``device``, and apply the task's augmentation."""
+        batch = map_tensors(lambda tensor: to_leaf(upload(tensor, device)), loaded)
         return batch if self.augment is None else self.augment(batch, seed, index)
 
     def shards(self, workers: int, seed: int) -> list[Tensor]:

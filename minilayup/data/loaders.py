@@ -1,6 +1,8 @@
 """Conversion of a `DataLoader` into a dataset and options. Workers draw batches by index, so they cannot iterate it."""
 
+from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -17,6 +19,50 @@ from torch.utils.data import (
 )
 
 from ..errors import ArgumentError
+
+
+@dataclass(frozen=True)
+class WorkerOptions:
+    """The arguments of a `DataLoader` that concern its worker processes. `minilayup.loading` applies them.
+
+    Attributes:
+        start_method: That of the loader's ``multiprocessing_context``, or None.
+    """
+
+    dataset: Any
+    num_workers: int
+    prefetch_factor: int
+    pin_memory: bool
+    timeout: float
+    worker_init_fn: Callable[[int], None] | None
+    start_method: str | None
+
+
+def get_worker_options(loader: DataLoader[Any]) -> WorkerOptions | None:
+    """Return a loader's `WorkerOptions`, or None if it has no workers."""
+    if not loader.num_workers:
+        return None
+    context = loader.multiprocessing_context
+    return WorkerOptions(
+        dataset=loader.dataset,
+        num_workers=loader.num_workers,
+        prefetch_factor=loader.prefetch_factor or 2,  # It is None if num_workers was assigned later.
+        pin_memory=loader.pin_memory,
+        timeout=loader.timeout,
+        worker_init_fn=loader.worker_init_fn,
+        start_method=None if context is None else context.get_start_method(),
+    )
+
+
+def check_iteration(loader: DataLoader[Any]) -> None:
+    """Raise `ArgumentError` if a loader's class iterates in its own way, which drawing batches by index would skip."""
+    for name in ("__iter__", "_get_iterator"):
+        if getattr(type(loader), name) is not getattr(DataLoader, name):
+            raise ArgumentError(
+                f"{type(loader).__name__} defines its own {name}, which would never run, because workers draw batches "
+                "by index. Pass a plain DataLoader, and move any change of the batches into its collate_fn. With "
+                "Accelerate or Fabric, pass the loader from before prepare() or setup_dataloaders()."
+            )
 
 
 def unpack_loader(loader: DataLoader[Any]) -> tuple[Any, dict[str, Any]]:

@@ -5,35 +5,43 @@ replayed. The built-in datasets are in `minilayup.data.datasets`.
 """
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, StackDataset, TensorDataset, default_collate
 
-from ..errors import ArgumentError, warn
+from ..errors import ArgumentError
 from .batches import count_samples, get_nbytes, map_tensors, tensors, to_device, upload
-from .loaders import unpack_loader, unpack_test_loader
+from .loaders import WorkerOptions, check_iteration, get_worker_options, unpack_loader, unpack_test_loader
 
 LABEL_KEYS = ("label", "labels", "y")
 MAX_FIELDS = 8  # A longer tuple of training data counts as samples if the collate_fn accepts both readings.
-NUM_WORKERS_WARNING = (
-    "A Task does not use the DataLoader's num_workers. Each process loads one sample at a time, which may "
-    "limit the speed of every method. To load in parallel, keep your loop with lu.layup or lu.layerwise, or "
-    "pass the loader to core.train. To avoid the loading, give the Task tensors and augment=."
-)
+LABELS_PER_REQUEST = 256
+
+type Reader = Callable[[Rows, list[int]], Any]
+
+
+class BatchReader(Protocol):
+    """A reader of a Dataset in other processes. See `minilayup.loading.prefetcher.Prefetcher`."""
+
+    def map(self, function: Reader, batches: Iterable[list[int]], seed_key: tuple[int, ...]) -> Iterator[Any]:
+        """Yield ``function(rows, indices)`` for each batch of indices."""
+
+    def take(self, shard: int, position: int, stride: int, check: Callable[[], None]) -> Any:
+        """Return a training batch, and start to load those that follow it."""
 
 
 class Rows:
     """A training or test set that loads batches by sample index.
 
     A run copies tensors to a GPU as a whole if they fit, and otherwise batch by batch. A Dataset moves batch by batch
-    and is read by one thread at a time, because many Datasets seek in a shared open file. If loading is the
-    bottleneck, use ``engine="processes"``, where each process has a copy of the Dataset.
+    and is read by one thread at a time, because many Datasets seek in a shared open file. To load in parallel, pass a
+    `DataLoader` with ``num_workers``, whose processes then read the Dataset during a run.
 
     Args:
         source: A tensor; a tuple, list or dict of tensors whose first dimension indexes the samples; a list of
@@ -64,12 +72,15 @@ class Rows:
             return
 
         self.loader_options: dict[str, Any] = {}
+        self._worker_options: WorkerOptions | None = None
+        self._prefetcher: BatchReader | None = None  # Only a run's own copy of the dataset has one.
+        self._labels: Tensor | None = None  # Those that the prefetcher has read.
         self._batch_sizes: list[int] = []  # The number of consecutive items in each batch of a test loader.
         self._is_loader = is_loader = isinstance(source, DataLoader)
         self._is_prebatched = is_loader and source.batch_sampler is None
         if is_loader:
-            if source.num_workers:
-                warn(NUM_WORKERS_WARNING)
+            check_iteration(source)
+            self._worker_options = get_worker_options(source)
             if self._is_prebatched:
                 collate_fn = partial(_convert_batch, source.collate_fn)
             else:
@@ -96,6 +107,7 @@ class Rows:
             # Precomputed features may still be attached to the graph that produced them.
             self.source = map_tensors(to_leaf, tuple(source) if isinstance(source, list) else source)
             self._count = count_samples(self.source)
+            self._worker_options = None  # Selecting from tensors is faster than any other process.
         if self._count == 0:
             raise ArgumentError("The dataset is empty. Pass at least one sample.")
 
@@ -115,19 +127,40 @@ class Rows:
     def batch(self, indices: Tensor) -> Any:
         """Load the samples at ``indices`` (int64 [B]), in order, as tensors [B, ...] in the structure of the source."""
         if self.is_dataset:
-            batch = map_tensors(to_leaf, _collate(self._read(indices), self.collate_fn))
+            [batch] = self._map(Rows._collate, [indices])
             return batch if self.device is None else to_device(batch, self.device)
 
         if self.device is not None:
             indices = upload(indices, self.device)  # Once for all tensors.
         return map_tensors(lambda tensor: _select(tensor, indices.to(tensor.device)), self.source)
 
-    def _read(self, indices: Tensor) -> Any:
+    def _batches(self, batches: Iterable[Tensor]) -> Iterator[Any]:
+        """Yield the result of `batch` for each tensor of indices. Loading processes work ahead."""
+        return (
+            (self.batch(indices) for indices in batches)
+            if self._prefetcher is None
+            else self._map(Rows._collate, batches)
+        )
+
+    def _map(self, function: Reader, batches: Iterable[Tensor], seed_key: tuple[int, ...] = (0,)) -> Iterator[Any]:
+        """Yield ``function(self, indices)`` for each batch, which the loading processes compute if there are any."""
+        lists = map(Tensor.tolist, batches)
+        if self._prefetcher is None:
+            return (function(self, indices) for indices in lists)
+        return self._prefetcher.map(function, lists, seed_key)
+
+    def _collate(self, indices: list[int]) -> Any:
+        return map_tensors(to_leaf, _collate(self._read(indices), self.collate_fn))
+
+    def _read_labels(self, indices: list[int]) -> Tensor | None:
+        return to_labels([get_label_field(self.source[index]) for index in indices], len(indices))
+
+    def _read(self, indices: list[int]) -> Any:
         """Return a Dataset's items at ``indices``, as the ``collate_fn`` receives them."""
         with self._read_lock:
             if self._is_loader and not self._is_prebatched and getattr(self.source, "__getitems__", None):
-                return self.source.__getitems__(indices.tolist())
-            return [self.source[index] for index in indices.tolist()]
+                return self.source.__getitems__(indices)
+            return [self.source[index] for index in indices]
 
     def to(self, device: torch.device | str) -> Rows:
         """Return a copy of the dataset that yields batches on ``device``."""
@@ -149,6 +182,8 @@ class Rows:
 
     def batch_on(self, indices: Tensor, device: torch.device) -> Any:
         """Load a batch onto ``device``. Unless `preload` or `on` has copied the dataset there, only the batch moves."""
+        if self._prefetcher is not None:
+            return to_device(self.batch(indices), device)
         if device.type == "cpu" or self.is_dataset or device in self._device_copies:
             return self.on(device).batch(indices)
         if (preloaded := self._preloaded.get(device)) is not None:
@@ -180,9 +215,18 @@ class Rows:
         targets = to_labels(getattr(self.source, "targets", None), self._count)
         if targets is not None:
             return targets
-        if to_labels([get_label_field(self.source[0])], 1) is None:
-            return None
-        return to_labels([get_label_field(self.source[index]) for index in range(self._count)], self._count)
+        if self._labels is not None:
+            return self._labels
+
+        parts = []
+        for part in self._map(Rows._read_labels, torch.arange(self._count).split(LABELS_PER_REQUEST)):
+            if part is None:
+                return None
+            parts.append(part)
+        labels = torch.cat(parts)
+        if self._prefetcher is not None:  # The processes' copies of the Dataset cannot change.
+            self._labels = labels
+        return labels
 
 
 def to_leaf(tensor: Tensor) -> Tensor:

@@ -19,7 +19,7 @@ from ..display.table import Table
 from ..errors import ArgumentError, Diverged
 from ..trainer.checkpoint.restart import UNKNOWN_DATA
 from ..trainer.engines.in_process import Virtual
-from ..trainer.results.result import Result
+from ..trainer.results.result import LOADING_LIMIT, Result
 from ..trainer.results.score import is_target_met
 from ..trainer.resume import parse_engine
 from .significance import SIGNIFICANCE_LEVEL, PairedTest, Verdict, log_time
@@ -74,10 +74,13 @@ class Comparison:
     hold: int = 1
 
     def __repr__(self) -> str:
-        return "\n".join([*self._describe_methods(), "", self._tabulate().fitted(DISPLAY_WIDTH)])
+        return "\n".join(
+            [*self._describe_methods(), *self._describe_loading(), "", self._tabulate().fitted(DISPLAY_WIDTH)]
+        )
 
     def _repr_html_(self) -> str:
-        sentences = "".join(f"<p>{html.escape(text)}</p>" for text in self._describe_methods())
+        texts = [*self._describe_methods(), *self._describe_loading()]
+        sentences = "".join(f"<p>{html.escape(text)}</p>" for text in texts)
         return sentences + self._tabulate()._repr_html_()
 
     @property
@@ -252,6 +255,17 @@ class Comparison:
             verdicts.append(verdict)
         return verdicts
 
+    def _describe_loading(self) -> list[str]:
+        """Return a sentence that names the methods which waited for data much of the time, if there are any."""
+        fractions = {name: fmean(run.loading for run in runs) for name, runs in self.completed.items()}
+        limited = [f"{fraction:.0%} in {name}" for name, fraction in fractions.items() if fraction >= LOADING_LIMIT]
+        if not limited:
+            return []
+        return [
+            f"Loading limited these runs (time spent waiting for data: {', '.join(limited)}), so pass a DataLoader "
+            "with more num_workers before you compare the methods' speeds."
+        ]
+
     def _describe_misses(self, name: str) -> str:
         """State in how many runs a method missed the target, or met it too early to be timed."""
         times = self.to_target(name)
@@ -314,7 +328,8 @@ class Comparison:
 
     def table(self) -> Table:
         """Return a table with one row per method: mean ± standard deviation over seeds, and its entry of `verdicts`."""
-        return self._tabulate(self.verdicts())
+        table = self._tabulate(self.verdicts())
+        return replace(table, notes=[*self._describe_loading(), *table.notes])
 
     def _tabulate(self, verdicts: Mapping[str, str] | None = None) -> Table:
         """Tabulate the runs, with a column for ``verdicts`` if they are given."""

@@ -20,10 +20,12 @@ from typing import Any
 
 import torch
 
+from ..data.samples import Rows
 from ..display.json_output import machine_info, replace_non_finite
 from ..errors import DataError, choose, ignore_warnings, warn
 from ..host.children import make_temporary_folder
 from ..host.process_state import RNG_LOCK, seeded
+from ..loading.start import load_in_processes
 from ..methods.serialization import serialize
 from ..runtime.method import Method
 from ..runtime.run import Diverged
@@ -135,14 +137,19 @@ def _hash_task(task: Task) -> str:
     digest = hashlib.sha256()
     for rows in (task.train, task.test):
         if rows.is_dataset:
-            with RNG_LOCK, seeded(0, [CPU]):  # For random transforms.
-                for indices in torch.split(torch.arange(len(rows)), rows._batch_sizes or 64):
-                    digest.update(fingerprint(rows._read(indices), "the samples").encode())
+            batches = torch.split(torch.arange(len(rows)), rows._batch_sizes or 64)
+            with load_in_processes(rows, seed=0) as reader, RNG_LOCK, seeded(0, [CPU]):  # For random transforms.
+                for samples_hash in reader._map(_hash_samples, batches):
+                    digest.update(samples_hash.encode())
 
     # The model is hashed once it is built, which also covers weights that the factory loads from a file.
     attributes = {name: value for name, value in vars(task).items() if name not in ("model", "recipe")}
     digest.update(fingerprint((type(task), attributes), "task").encode())
     return digest.hexdigest()
+
+
+def _hash_samples(rows: Rows, indices: list[int]) -> str:
+    return fingerprint(rows._read(indices), "the samples")
 
 
 # Hides the warning about divergence where unstable learning rates are tried on purpose. It is also a decorator.

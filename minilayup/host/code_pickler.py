@@ -44,11 +44,13 @@ class CodePickler(FunctionPickler):
 
     Attributes:
         copied_from: Names of the modules that define the functions and classes that were copied.
+        copied_classes: The classes that were copied.
     """
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self.copied_from: set[str] = set()
+        self.copied_classes: list[type] = []
         self._cells: dict[int, CellType] = {}  # by the id of the original closure cell
 
     def reducer_override(self, obj: Any) -> Any:
@@ -70,6 +72,7 @@ class CodePickler(FunctionPickler):
 
         self.copied_from.add(code.__module__)
         if isinstance(code, type):
+            self.copied_classes.append(code)
             return reduction
         if _is_compiled(code):
             compiler = inspect.getclosurevars(code).nonlocals["self"]

@@ -84,9 +84,10 @@ class SharedPayload:
         obj: The object to send. If it cannot be pickled, pickle's exception propagates.
         move_weights: Whether to treat the parameters and buffers of modules like other tensors, so that the sender
             shares them with the receivers, as in ``torch.multiprocessing``.
+        copy: Whether to treat all tensors like weights, so that no shared memory outlasts the payload.
     """
 
-    def __init__(self, obj: Any, move_weights: bool = False) -> None:
+    def __init__(self, obj: Any, move_weights: bool = False, copy: bool = False) -> None:
         file = io.BytesIO()
         pickler = PayloadPickler(file)
         pickler.dump(obj)
@@ -96,7 +97,8 @@ class SharedPayload:
         self._settings = get_torch_settings()
 
         storages = pickler.storages
-        shareable = [key for key in storages if move_weights or key not in pickler.weights or storages[key].is_shared()]
+        copied = storages.keys() if copy else () if move_weights else pickler.weights
+        shareable = [key for key in storages if key not in copied or storages[key].is_shared()]
         shareable.sort(key=lambda key: storages[key].nbytes(), reverse=True)
         self._separate = {key: storages[key] for key in shareable[:MAX_SEPARATE_STORAGES]}
 

@@ -3,7 +3,7 @@
 import math
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache
 from random import Random
@@ -124,6 +124,7 @@ class Run:
         on_progress: Callback after each increase of `updates`. The engine uses it to trigger evaluations.
         counter_lock: Lock that protects the sample and update counts.
         heartbeats: Clock time at which each thread last reported progress.
+        loading_seconds: Clock time that each thread has spent waiting for batches of a Dataset.
         is_lost: Per-worker flag, shared between processes: 1 if the worker's process has failed.
         network: The simulated network, or None without ``link``.
         host_costs: What communication costs the calling thread on the virtual clock. None on the real clock.
@@ -189,6 +190,7 @@ class Run:
         self.heartbeats = memory.floats(method.threads)
         self.is_lost = memory.integers(self.workers)
         self._shard_positions = memory.integers(self.workers)  # Batches that each worker has drawn from its shard.
+        self.loading_seconds = memory.exclude_from_checkpoints(memory.floats(self.writers))  # It has its own entry.
 
     # Replicas, views and method state
 
@@ -327,7 +329,7 @@ class Run:
     def batches(self, worker: int) -> Iterator[Batch]:
         """Yield a worker's batches until a stopping condition is met or the run is stopped. Faster workers get more."""
         while (taken := self.budget.take(self.clock)) is not None:
-            yield self._load_batch(worker, self.budget.index(taken), taken * self.budget.batch_size)
+            yield self._load_batch(worker, self.budget.index(taken), self.budget.stride, taken * self.budget.batch_size)
         self.collectives.leave()
 
     def rounds(self, worker: int, steps: int | Steps = 1) -> Iterator[Batch]:
@@ -348,7 +350,9 @@ class Run:
             first, count = taken
             for k in range(count):
                 step_start = first + k * self.workers  # Index of worker 0's batch in this step.
-                yield self._load_batch(worker, step_start + worker, step_start * batch_size, left=count - 1 - k)
+                yield self._load_batch(
+                    worker, step_start + worker, self.workers, step_start * batch_size, count - 1 - k
+                )
             if self.identical:
                 updates += 1
                 self._finish_round(first, count * self.workers, updates)
@@ -374,22 +378,38 @@ class Run:
     def _schedule_lr(self, samples: int) -> float:
         return self.rule.at(samples).lr * get_multiplier(self.schedule, samples)
 
-    def _load_batch(self, worker: int, index: int, samples: int, left: int = 0) -> Batch:
-        """Load a batch onto a worker's device.
+    def _load_batch(self, worker: int, index: int, stride: int, samples: int, left: int = 0) -> Batch:
+        """Load a batch onto a worker's device. The batch ``index + stride`` is likely to be needed next.
 
         With IID data, all workers share one sampler, and batch ``index`` has the same samples whichever worker takes
         it. With non-IID data, the worker draws the next batch of its shard.
         """
         if len(self._samplers) == 1:
-            sample_indices = self._samplers[0].rows(index)
+            shard, position = 0, index
         else:
-            sample_indices = self._samplers[worker].rows(self._shard_positions[worker])
+            shard, position, stride = worker, self._shard_positions[worker], 1
             self._shard_positions[worker] += 1
 
         self.clock.program.step = index
-        with self.pass_lock:  # A Dataset may draw random numbers.
-            data = self.task.batch(sample_indices, self.device(worker), self.seed, index)
+        task = self.task
+        device = self.device(worker)
+        prefetcher = task.train._prefetcher
+        if prefetcher is not None and type(task).batch is Task.batch:  # A subclass may ask for other samples.
+            with self._measure_wait():
+                loaded = prefetcher.take(shard, position, stride, self.clock.check)
+            with self.pass_lock:
+                data = task._finish_batch(loaded, device, self.seed, index)
+        else:
+            # A Dataset may draw random numbers.
+            with self.pass_lock, self._measure_wait() if task.train.is_dataset else nullcontext():
+                data = task.batch(self._samplers[shard].rows(position), device, self.seed, index)
         return Batch(index, samples, data, left=left, lr=self._schedule_lr(samples))
+
+    @contextmanager
+    def _measure_wait(self) -> Iterator[None]:
+        start = self.clock.now()
+        yield
+        self.loading_seconds[self.clock.program.index] += self.clock.now() - start
 
     # Layer updates
 

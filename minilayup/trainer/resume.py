@@ -29,6 +29,7 @@ from .config.plan import Plan
 from .config.serialization import deserialize_plan, make_task
 from .engines.assembly import Assembly
 from .engines.in_process import Threads
+from .engines.loading import start_loading
 from .engines.processes import Processes
 from .engines.segments import Segment
 from .engines.watch import Watch
@@ -160,21 +161,22 @@ def resume(
         optimizer_arguments=config.get("optimizer_arguments"),
         **{name: value for name, value in overrides.items() if value is not None},
     )
-    plan = validation.dry_run(plan)
+    with start_loading(plan, get_engine_name(engine), is_saved=save is not None) as plan:
+        plan = validation.dry_run(plan)
 
-    settings = {**config, **describe_run(plan, config["engine"]), "resumed": str(path)}
-    if not task.data_hash:
-        settings.pop("data_hash", None)
-    if is_read_only:
-        if save not in (None, path):
-            warn(f"Nothing was trained, so {save} is not written. To train further, pass a higher limit.")
-        with RNG_LOCK, seeded(plan.seed, plan.devices):  # A method may draw random numbers when it is set up.
-            return _load_result(plan, state, settings | get_saved_settings(state))
+        settings = {**config, **describe_run(plan, config["engine"]), "resumed": str(path)}
+        if not task.data_hash:
+            settings.pop("data_hash", None)
+        if is_read_only:
+            if save not in (None, path):
+                warn(f"Nothing was trained, so {save} is not written. To train further, pass a higher limit.")
+            with RNG_LOCK, seeded(plan.seed, plan.devices):  # A method may draw random numbers when it is set up.
+                return _load_result(plan, state, settings | get_saved_settings(state))
 
-    state["stopped_early"] = False
-    return run_plan(
-        plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
-    )
+        state["stopped_early"] = False
+        return run_plan(
+            plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
+        )
 
 
 def load_state_dict(path: str | Path) -> dict[str, Any]:

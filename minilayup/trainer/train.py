@@ -44,6 +44,7 @@ from .config.devices import check_gpu_copies, select_devices
 from .config.plan import Plan
 from .config.serialization import serialize_optimizer_arguments, summarize_plan
 from .engines.in_process import Threads, Virtual, run_in_threads, run_virtual
+from .engines.loading import start_loading
 from .engines.processes import Processes, run_in_processes
 from .engines.segments import Segment, run_segments
 from .engines.watch import Watch
@@ -250,25 +251,26 @@ def train(
         score_worker0=score_worker0,
         optimizer_arguments=serialize_optimizer_arguments(**optimizer_arguments),
     )
-    plan = validation.dry_run(plan)
+    with start_loading(plan, engine_name, is_saved=save is not None) as plan:
+        plan = validation.dry_run(plan)
 
-    # Run it.
-    settings = describe_run(plan, repr(engine))
-    if state is not None:
-        with reporting_errors():
-            prepare_restart(state, str(save), plan, repr(engine))
-        settings["resumed"] = str(save)
-        if state.get("stopped_early") or is_budget_spent(state, samples, seconds):
-            warn(
-                f"The checkpoint {save} is of a finished run, so its result and settings are returned without "
-                "training. To train again, delete it or pass another save= path."
-            )
-            settings |= get_saved_settings(state)
-            # Saving the checkpoint again would replace the settings that it was trained with by those of this call.
-            save = save_every = None
-    return run_plan(
-        plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
-    )
+        # Run it.
+        settings = describe_run(plan, repr(engine))
+        if state is not None:
+            with reporting_errors():
+                prepare_restart(state, str(save), plan, repr(engine))
+            settings["resumed"] = str(save)
+            if state.get("stopped_early") or is_budget_spent(state, samples, seconds):
+                warn(
+                    f"The checkpoint {save} is of a finished run, so its result and settings are returned without "
+                    "training. To train again, delete it or pass another save= path."
+                )
+                settings |= get_saved_settings(state)
+                # Saving the checkpoint again would replace the settings that it was trained with by those of this call.
+                save = save_every = None
+        return run_plan(
+            plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
+        )
 
 
 def initialize_model(

@@ -25,7 +25,7 @@ LAYERS = """
     weights host display
     data models task tasks
     schedules rules optimizers topology gossip
-    runtime/scheduling runtime/gpu runtime/model_state runtime/comm runtime/network runtime
+    runtime/scheduling runtime/gpu runtime/model_state runtime/comm runtime/network runtime loading
     methods/baselines methods/blockwise methods
     loops
     trainer/config trainer/checkpoint trainer/results trainer/checks trainer/engines trainer/torchrun trainer

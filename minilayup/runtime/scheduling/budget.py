@@ -127,6 +127,11 @@ class Budget:
         return taken
 
     @property
+    def stride(self) -> int:
+        """The distance between two consecutive results of `index`."""
+        return 1
+
+    @property
     def limit(self) -> float:
         """The sample count of the next checkpoint or the end of the run; infinity if neither is set."""
         return min(math.inf if limit is None else limit for limit in (self.samples, self.segment_end))
@@ -189,6 +194,10 @@ class RankBudget(Budget):
         """Advance to this rank's next batch and return its index in the data order."""
         self._local_batches[0] += 1
         return self.rank + self.ranks * (self._local_batches[0] - 1)
+
+    @property
+    def stride(self) -> int:
+        return self.ranks
 
     def add_remote_batches(self, batches: int) -> None:
         """Add batches that another rank has taken to the total."""

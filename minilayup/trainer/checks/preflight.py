@@ -23,7 +23,7 @@ from ...weights.copying import copy_model, lazy_clone
 from ...weights.hooks import leaves
 from ...weights.replica import device_of
 from ..config.plan import Plan
-from ..results.score import call_metric, eval_mode, load_test_batch, score_batch, split_test_set
+from ..results.score import call_metric, eval_mode, load_test_batches, score_batch, split_test_set
 
 _FORCE_EAGER = SharedContext(lambda: torch.compiler.set_stance("force_eager"))
 
@@ -187,8 +187,8 @@ def check_score(task: Task, model: nn.Module, batch_size: int, has_state: bool =
     test_batches = split_test_set(task, batch_size, is_exact=has_state)
     first, last = test_batches[0], test_batches[-1]
     is_last_optional = has_state and not task.test._batch_sizes
-    for indices in [first] if len(first) == len(last) or is_last_optional else [first, last]:
-        batch, count = load_test_batch(task, indices, device)
+    batches = [first] if len(first) == len(last) or is_last_optional else [first, last]
+    for batch, count in load_test_batches(task, batches, device):
         with _trial_call(f"the {metric} of {count} test samples", batch, device), eval_mode(model_copy):
             score_batch(task, model_copy, batch)
 

@@ -24,6 +24,7 @@ from ..results.drift import DriftMeter
 from ..results.evaluate import Evaluator
 from . import crowded
 from .assembly import Assembly
+from .loading import load_first_batches
 from .segments import Segment
 from .virtual_observer import VirtualObserver, make_jitter_rng
 
@@ -186,6 +187,7 @@ def _run_programs(assembly: Assembly, programs: list[Program], segment: Segment)
     if len(programs) > run.plan.method.threads:
         warn(describe_uncounted_threads(run.plan.method, programs))
 
+    load_first_batches(run)
     set_library_rng_states(segment.rng_states.get("libraries"))
     initial_states = get_library_rng_states()
     with segment.monitor(assembly.evaluator) as report_progress:

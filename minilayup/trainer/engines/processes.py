@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from ...data.samples import Rows
 from ...errors import ArgumentError, WorkerLost, choose, number
 from ...gossip import Cumulative
 from ...host.shared_payload import SharedPayload, allocate_blocks
@@ -24,6 +25,8 @@ from ...host.spawning import (
     hide_main_module,
     make_coordination_folder,
 )
+from ...loading.prefetcher import Prefetcher
+from ...loading.remote import RemotePrefetcher
 from ...runtime.gpu.streams import is_gpu, release_gpu_memory
 from ...runtime.method import Method
 from ...runtime.run import Run
@@ -35,6 +38,7 @@ from ..checks.custom_state import check_process_programs, is_builtin
 from ..config.plan import Plan
 from ..results.evaluate import Evaluator
 from .assembly import Assembly
+from .loading import load_first_batches
 from .segments import Segment
 from .worker_pool import WorkerPool
 
@@ -45,7 +49,7 @@ ALTERNATIVE = "use engine='threads'"
 class Processes:
     """An engine that runs each worker in its own process, in wall-clock time.
 
-    Workers start again after each checkpoint. A ``DataLoader`` with workers starts the fork server,
+    Workers start again after each checkpoint. Iterating a ``DataLoader`` with workers yourself starts the fork server,
     which forces the slower "spawn", unless you pass that loader another ``multiprocessing_context``. After the error
     "AF_UNIX path too long", set ``TMPDIR`` to a shorter path.
 
@@ -96,6 +100,7 @@ def run_in_processes(engine: Processes, segment: Segment) -> Evaluator:
         segment.begin(evaluator)
         if segment.is_resumed and run.failures:
             _restore_lost_workers(run, evaluator.take_snapshot())
+        load_first_batches(run)
         release_gpu_memory(plan.devices)  # workers can neither wait on this process's CUDA streams nor use its cache
 
         pool = WorkerPool(run, Path(folder), patience=engine.patience, imports_main=imports_main)
@@ -169,7 +174,14 @@ def _make_worker_plan(plan: Plan, on_gpu: bool) -> Plan:
     """Return the `Plan` to send to worker processes, without the model factory and what only evaluation needs."""
     # A CPU copy is enough, because workers find the weights in shared memory.
     model = copy_model(plan.model, alias_on(torch.device("cpu"))).cpu() if on_gpu else plan.model
-    task = replace(plan.task, model=model, accuracy=None, test=plan.task.train)
+    train = plan.task.train
+    if isinstance(prefetcher := train._prefetcher, Prefetcher):  # Workers get their batches from this process.
+        train = Rows(train)
+        train.source = train.collate_fn = train._worker_options = None
+        train._prefetcher = RemotePrefetcher(
+            prefetcher.processes.classes, on_gpu and prefetcher.processes.options.pin_memory
+        )
+    task = replace(plan.task, model=model, accuracy=None, train=train, test=train)
     return replace(plan, model=model, task=task, on_evaluation=None)
 
 

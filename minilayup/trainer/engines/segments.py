@@ -164,6 +164,8 @@ class Segment:
         if state.get("stopped_early"):
             evaluator.stop_early()
         run.trace.load(state["trace"])
+        for thread, seconds in enumerate(state.get("loading_seconds", ())):
+            run.loading_seconds[thread] = seconds
         for worker, rng_state in enumerate(state["workers"]):
             set_random_state(run.random(worker), rng_state)
         for fields in state["points"]:

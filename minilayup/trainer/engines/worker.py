@@ -1,7 +1,8 @@
 """A worker process of the process engine. It rebuilds the run over shared memory and runs one worker's threads.
 
 The worker sends `Ready` through its pipe, receives the common clock origin, trains, and sends `Finished` or `Failed`.
-Any further message from the parent stops training. On a second pipe, the parent asks for the model's state.
+Any further message from the parent stops training. On a second pipe, the parent asks for the model's state. On a
+third, the worker asks for its batches if the task has loading processes.
 """
 
 import gc
@@ -29,6 +30,7 @@ from ...host.packing import pack, unpack
 from ...host.process_state import get_library_rng_states, reset_start_method, seeded, set_library_rng_states
 from ...host.shared_payload import SharedPayload, verify_blocks
 from ...host.signals import handle_in_this_process
+from ...loading.remote import RemotePrefetcher
 from ...runtime.comm.collectives import PollingCollectives, ProcessGroupCollectives
 from ...runtime.comm.pending import choose_backend, connect_gpus, init_group_on
 from ...runtime.gpu.streams import select_device
@@ -127,7 +129,7 @@ class Failed:
     cause: BaseException
 
 
-def main(config: WorkerConfig, pipe: Connection, state_pipe: Connection) -> None:
+def main(config: WorkerConfig, pipe: Connection, state_pipe: Connection, batch_pipe: Connection | None) -> None:
     """Run a worker process and report its outcome to the parent through ``pipe``."""
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     reset_start_method()
@@ -137,7 +139,7 @@ def main(config: WorkerConfig, pipe: Connection, state_pipe: Connection) -> None
     torch.set_num_threads(1)
     gc.freeze()  # the collection below need not scan the modules that are already imported
     try:
-        _train_and_report(config, pipe, state_pipe)
+        _train_and_report(config, pipe, state_pipe, batch_pipe)
     except OSError:  # the pipe to the parent is broken
         _exit_with_parent()
     finally:
@@ -150,11 +152,16 @@ def main(config: WorkerConfig, pipe: Connection, state_pipe: Connection) -> None
             os._exit(0)  # skip the process group's teardown, which would wait for dead peers
 
 
-def _train_and_report(config: WorkerConfig, pipe: Connection, state_pipe: Connection) -> None:
+def _train_and_report(
+    config: WorkerConfig, pipe: Connection, state_pipe: Connection, batch_pipe: Connection | None
+) -> None:
     try:
         select_device(config.device)
         verify_blocks(config.blocks)
         plan: Plan = config.payload.open()
+        if isinstance(prefetcher := plan.task.train._prefetcher, RemotePrefetcher):
+            assert batch_pipe is not None
+            prefetcher.connect(batch_pipe)
         with seeded(config.seed):
             pipe.send(_train(plan, config, pipe, state_pipe))
     except BaseException as error:

@@ -15,6 +15,8 @@ from ...host.packing import pack, unpack
 from ...host.process_state import get_worker_environment
 from ...host.shared_payload import SharedPayload
 from ...host.spawning import START_LOCK, StartArgument, hide_main_module, suggest_nccl_fix, suggest_startup_fixes
+from ...loading.prefetcher import Prefetcher
+from ...loading.remote import PrefetchServer
 from ...runtime.run import Run
 from ...runtime.scheduling.clocks import RealClock, make_pause_state
 from ...runtime.scheduling.threads import ProgramError
@@ -57,6 +59,8 @@ class WorkerPool:
         self._state_pipes: dict[int, Connection] = {}
         self._state_source: int | None = None  # The worker that has last sent its model state.
         self._ready: set[int] = set()
+        prefetcher = run.task.train._prefetcher
+        self._server = PrefetchServer(prefetcher) if isinstance(prefetcher, Prefetcher) else None
         self._is_restart = False  # Whether the workers have started before, which rules out a mistake in the script.
 
     def start_processes(
@@ -99,12 +103,13 @@ class WorkerPool:
             )
             parent_pipe, child_pipe = context.Pipe()
             self._state_pipes[rank], state_pipe = context.Pipe()
-            arguments = (StartArgument(config, get_worker_environment()), child_pipe, state_pipe)
+            batch_pipe = None if self._server is None else self._server.connect()
+            arguments = (StartArgument(config, get_worker_environment()), child_pipe, state_pipe, batch_pipe)
             process = context.Process(target=worker.main, args=arguments, name=f"minilayup-{rank}")
             with hide_main_module(True):
                 process.start()
-            child_pipe.close()
-            state_pipe.close()
+            for pipe in filter(None, arguments[1:]):
+                pipe.close()
 
             self._processes[rank] = process
             self._pipes[rank] = parent_pipe
@@ -164,6 +169,8 @@ class WorkerPool:
         """Stop and join all worker processes, killing those that do not exit in time."""
         for rank in self.active:
             self._send(rank, "stop")
+        if self._server is not None:
+            self._server.close()
 
         deadline = time.perf_counter() + EXIT_TIMEOUT
         for process in self._processes.values():

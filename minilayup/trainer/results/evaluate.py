@@ -24,6 +24,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import compress
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -213,6 +214,7 @@ class Evaluator:
                 )
         final = self._finish_evaluations()
         self._trim_heap()
+        waits = [seconds for seconds in run.loading_seconds if seconds]  # Not every thread takes batches.
 
         return Result(
             method=str(method),
@@ -239,6 +241,7 @@ class Evaluator:
             unscored=self.unscored,
             overflows=sum(replica.loss_scale.overflows for replica in run.replicas if replica.loss_scale),
             sampled_drift=None if self.drift_meter is None else self.drift_meter.mean,
+            loading=fmean(waits) / run.clock.ended if waits else 0.0,
         )
 
     def _finish_evaluations(self) -> Snapshot:

@@ -21,6 +21,7 @@ from ..checkpoint.single_rank import write_single_rank
 from .score import is_target_met
 
 AXES = ("samples", "updates", "seconds")
+LOADING_LIMIT = 0.25  # From this value of `Result.loading` on, reports say that loading limited the run.
 
 
 @dataclass(frozen=True)
@@ -85,6 +86,8 @@ class Result:
         overflows: Number of batches whose float16 gradients overflowed, and whose remaining updates were skipped.
         unsaved: Why the final checkpoint was not written to ``save=``, or an empty string.
         sampled_drift: The time average of drift, if it was sampled between evaluations. Use `mean_drift`.
+        loading: Fraction of the time that the threads which take batches spent waiting for a Dataset. It is 0 for
+            tensors, and on the virtual clock.
     """
 
     method: str
@@ -113,6 +116,7 @@ class Result:
     overflows: int = 0
     unsaved: str = ""
     sampled_drift: float | None = None
+    loading: float = 0.0
 
     @property
     def score(self) -> float:
@@ -233,6 +237,11 @@ class Result:
             lines.append(f"  the time includes {last.averaging_seconds:.3g} {self.unit} for the final averaging")
         if self.trace.on:
             lines.append(f"  staleness: mean {self.trace.mean_staleness():.2f}, max {self.trace.max_staleness()}")
+        if self.loading >= LOADING_LIMIT:
+            lines.append(
+                f"  loading limited this run: workers waited for data {self.loading:.0%} of the time, so pass a "
+                "DataLoader with more num_workers"
+            )
         if self.overflows:
             lines.append(f"  float16 gradients overflowed in {self.overflows:,} batches, which skipped updates")
         if self.unscored:

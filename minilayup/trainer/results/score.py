@@ -57,15 +57,19 @@ def split_test_set(task: Task, size: int, is_exact: bool = False) -> Sequence[Te
     return split_indices(len(task.test), size, is_exact)
 
 
-def load_test_batch(task: Task, indices: Tensor, device: torch.device) -> tuple[Any, int]:
-    """Return a batch of `split_test_set` on ``device``, and its number of samples.
+def load_test_batches(task: Task, batches: Sequence[Tensor], device: torch.device) -> Iterator[tuple[Any, int]]:
+    """Yield batches of `split_test_set` on ``device``, each with its number of samples.
 
     Raises:
         ArgumentError: If the loader has ``batch_size=None`` and the batch's fields do not tell that number.
     """
-    batch = to_device(task.test.batch(indices), device)
+    for indices, batch in zip(batches, task.test._batches(batches), strict=True):
+        yield to_device(batch, device), _count_prebatched(batch) if task.test._is_prebatched else len(indices)
+
+
+def _count_prebatched(batch: Any) -> int:
     try:
-        return batch, count_samples(batch) if task.test._is_prebatched else len(indices)
+        return count_samples(batch)
     except ArgumentError:
         raise ArgumentError(
             f"The test DataLoader has batch_size=None, and the size of its batch {describe_batch(batch)} is unknown. "
@@ -102,8 +106,7 @@ def _score_batches(model: nn.Module, task: Task, batches: Sequence[Tensor]) -> f
     total = 0.0
     samples = 0
     with eval_mode(model):
-        for indices in batches:
-            batch, count = load_test_batch(task, indices, device)
+        for batch, count in load_test_batches(task, batches, device):
             total += count * score_batch(task, model, batch)
             samples += count
     return total / samples

@@ -124,7 +124,7 @@ class DistributedEvaluator(RankEvaluator):
         return Result(**values, settings=settings, model=separate_weights(model), trace=self.run.trace)
 
     def _list_counters(self) -> list[Any]:
-        """Return the message and training-loss counters that the leader rank sums over all ranks."""
+        """Return the message, training-loss and loading counters that the leader rank sums over all ranks."""
         transport = self.run.transport
         message_counters = [transport.bytes, transport.merges, transport.skipped, transport.lost]
-        return [*message_counters, self._losses, self._batches, self._before]
+        return [*message_counters, self._losses, self._batches, self._before, self.run.loading_seconds]

@@ -23,6 +23,7 @@ from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..checkpoint.group import Group
 from ..config.plan import Plan
 from ..engines.assembly import Assembly, get_worker_programs
+from ..engines.loading import load_first_batches
 from ..engines.segments import Segment
 from .engine import Torchrun, report_startup_errors
 from .evaluation import RankClock
@@ -128,6 +129,7 @@ class RankRunner(Group):
         clock = RankClock()
         assembly = self._set_up(segment, clock)
         programs = get_worker_programs(self.run, self.rank)
+        load_first_batches(self.run)
         self._check_peers()
         clock.rng_state = segment.rng_states.get("process")
 

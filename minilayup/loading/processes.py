@@ -1,0 +1,171 @@
+"""The loading processes of one loader, as the process that has started them sees them."""
+
+import itertools
+import multiprocessing
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from multiprocessing.util import Finalize
+from typing import Any
+
+import torch
+from torch._C import _remove_worker_pids
+from torch.utils.data import DataLoader
+
+from ..data.loaders import WorkerOptions
+from ..errors import DataError, ignore_warnings
+from ..host.children import is_running
+from ..host.spawning import START_LOCK, get_context, hide_main_module
+from ..runtime.gpu.streams import select_device
+from .messages import decode, unwrap
+from .responder import Request, Responder
+
+POLL_SECONDS = 0.1
+EXIT_TIMEOUT = 2.0  # Seconds that the processes get to finish their batches before they are killed.
+
+
+class LoadingProcesses:
+    """The workers of a ``DataLoader``, which load the batches that any thread requests.
+
+    Requests go to the processes in turn, as in a plain loop. A dataset with a random generator of its own is therefore
+    as reproducible as the order of the requests.
+
+    Args:
+        contents: The `Responder.contents`.
+        classes: The classes for `decode`.
+        options: The loader's options, with the number of processes and their start method.
+        seed: The seed from which ``get_worker_info().seed`` derives.
+        pinned_for: The GPU for which to copy the batches to pinned memory, or None.
+        is_saved: As in `Responder`.
+    """
+
+    def __init__(
+        self,
+        contents: Any,
+        classes: list[type],
+        options: WorkerOptions,
+        seed: int,
+        pinned_for: torch.device | None,
+        is_saved: bool,
+    ) -> None:
+        assert options.start_method is not None
+        self.classes = classes
+        self.options = options
+        self._pinned_for = pinned_for
+        self._numbers = itertools.count()
+        self._futures: dict[int, Future[Any]] = {}
+        self._encoded: set[Future[Any]] = set()  # The futures whose answers another process will decode.
+        self._failure = ""
+
+        context = get_context(options.start_method)
+        self._queues = [context.Queue() for _ in range(options.num_workers)]
+        # The user's own loader has already warned if it has more workers than the machine has cores.
+        with hide_main_module(options.start_method != "fork"), ignore_warnings("This DataLoader|This process"):
+            loader = DataLoader(
+                Responder(contents, self._queues, is_saved),
+                batch_size=None,
+                collate_fn=tuple,
+                num_workers=options.num_workers,
+                prefetch_factor=options.prefetch_factor,
+                multiprocessing_context=context,
+                generator=torch.Generator().manual_seed(seed),
+                in_order=False,
+            )
+            answers: Any = iter(loader)
+        self._processes: list[multiprocessing.Process] = list(answers._workers)
+        # PyTorch would raise in the main thread as soon as a process dies, even while that writes a checkpoint.
+        _remove_worker_pids(id(answers))
+        answers._worker_pids_set = False
+        # With this end open, reading the half-written answer of a killed process would never end.
+        answers._worker_result_queue._writer.close()
+
+        self._receiver = threading.Thread(target=self._receive, args=[answers], name="minilayup-loading", daemon=True)
+        self._receiver.start()
+        self.close = Finalize(None, self._close, exitpriority=20)  # At exit, Python would wait for the processes.
+
+    def submit(self, request: Request, is_forwarded: bool = False) -> Future[Any]:
+        """Send a request to the next process, and return a future for `get`.
+
+        If the answer ``is_forwarded`` to another process, `get` returns it as bytes for `decode`.
+        """
+        number = next(self._numbers)
+        future = self._futures[number] = Future()
+        if is_forwarded:
+            self._encoded.add(future)
+        self._queues[number % len(self._queues)].put((number, request))
+        return future
+
+    def get(self, future: Future[Any], check: Callable[[], object] = bool) -> Any:
+        """`wait` for the answer to a request and return it, or raise the dataset's exception."""
+        self.wait(future, check)
+        self._encoded.discard(future)
+        return unwrap(future.result())
+
+    def wait(self, future: Future[Any], check: Callable[[], object] = bool) -> None:
+        """Wait until a request is answered.
+
+        Args:
+            future: The result of `submit`.
+            check: Function that is called while waiting, and may raise to give up.
+
+        Raises:
+            DataError: If a process has died, or the loader's ``timeout`` has passed.
+        """
+        start = time.monotonic()
+        while not future.done() and wait([future], POLL_SECONDS).not_done:
+            check()
+            if failure := self._describe_exit() or self._failure:
+                raise DataError(failure)
+            if 0 < self.options.timeout < time.monotonic() - start:
+                raise DataError(f"No batch was loaded within the DataLoader's timeout={self.options.timeout:g}.")
+
+    def _receive(self, answers: Any) -> None:
+        """Decode the answers in the background, so that a training thread finds its batch ready."""
+        try:
+            torch.set_num_threads(1)
+            if self._pinned_for is not None:
+                select_device(self._pinned_for)
+            for number, message in answers:
+                future = self._futures.pop(number)
+                is_pinned = self._pinned_for is not None
+                future.set_result(message if future in self._encoded else decode(message, self.classes, is_pinned))
+        except Exception as error:  # Only text is kept, because the traceback would keep the queues alive.
+            self._failure = f"A batch could not be received from a loading process ({type(error).__name__}: {error})."
+
+    def _describe_exit(self) -> str:
+        """Return the error message for a process that has exited, or an empty string."""
+        for process in self._processes:
+            assert process.pid is not None
+            with START_LOCK:  # If the fork server has died, a running process has an exit code too.
+                code = process.exitcode
+            if code is not None and not is_running(process.pid):
+                reason = f"was killed by signal {-code}" if code < 0 else f"exited unexpectedly (exit code {code})"
+                return (
+                    f"A loading process (process {process.pid}) {reason}. If memory ran out, lower the DataLoader's "
+                    "num_workers or prefetch_factor. To debug the dataset, pass num_workers=0."
+                )
+        return ""
+
+    def _close(self) -> None:
+        """End the processes, and free the batches that no thread has taken."""
+        unused, self._encoded = self._encoded, set()
+        try:
+            if torch.multiprocessing.get_sharing_strategy() == "file_system":  # Its memory outlasts the processes.
+                for future in filter(Future.done, unused):
+                    decode(future.result(), self.classes)
+            for queue in self._queues:
+                queue.cancel_join_thread()
+                queue.put(None)
+                queue.close()
+            if not self._describe_exit():
+                self._receiver.join(EXIT_TIMEOUT)
+        finally:
+            for process in self._processes:
+                process.kill()
+                process.join()
+            self._receiver.join(EXIT_TIMEOUT)
+            self._failure = "The run has ended, and with it its loading processes."
+            self._processes = []
+            self._queues = []
+            self._futures.clear()

@@ -1,0 +1,136 @@
+"""The code that runs in a loading process: it answers requests for batches, one after another."""
+
+import copy
+import gc
+import os
+import random
+import signal
+import stat
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from multiprocessing.queues import Queue
+from typing import Any, NamedTuple
+lazy import fcntl  # Available only on Linux and macOS.
+
+import numpy as np
+import torch
+from torch._utils import ExceptionWrapper
+from torch.utils.data import IterableDataset, get_worker_info
+
+from ..data.samples import Reader, Rows
+from ..host.children import wait_for_parent_exit
+from ..host.shared_payload import SharedPayload
+from .messages import encode
+
+OPEN_FILES = "/proc/self/fd"
+SWITCH_SECONDS = 2e-4  # Another thread hands over shared memory, and needs the GIL several times for each tensor.
+
+
+class Request(NamedTuple):
+    """A request to call ``function(rows, indices)`` in a loading process.
+
+    Attributes:
+        function: A function of this library that reads samples.
+        indices: Indices of the samples.
+        seed_key: The numbers that determine the random numbers of the call. If None, the RNGs continue.
+    """
+
+    function: Reader
+    indices: list[int]
+    seed_key: tuple[int, ...] | None = None
+
+
+@dataclass
+class Responder(IterableDataset[tuple[int, bytes]]):
+    """The dataset of the ``DataLoader`` that runs the loading processes. It yields the answers to their requests.
+
+    A map-style dataset would not do, because a ``DataLoader`` decides itself when it asks for the next indices.
+
+    Attributes:
+        contents: The `Rows` and the classes for `encode`. They arrive in a `SharedPayload` unless the process forks.
+        queues: One queue of numbered requests per process. None ends a process.
+        is_saved: Whether the run writes a checkpoint after SIGTERM, for which the workers must finish their batches.
+    """
+
+    contents: Any
+    queues: Sequence[Queue[tuple[int, Request] | None]]
+    is_saved: bool
+
+    def __iter__(self) -> Iterator[tuple[int, bytes]]:
+        sys.setswitchinterval(SWITCH_SECONDS)
+        gc.freeze()  # A forked process must not free its parent's garbage, which may hold GPU memory.
+        threading.Thread(target=_exit_with_parent, daemon=True).start()
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
+        if self.is_saved:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)  # SLURM signals every process of a job.
+
+        info = get_worker_info()
+        assert info is not None
+        rows = None
+        classes: list[type] = []
+        for number, request in iter(self.queues[info.id].get, None):
+            try:
+                if rows is None:
+                    rows, classes = self._open()
+                if request.seed_key is not None:
+                    _seed(request.seed_key)
+                answer = encode(request.function(rows, request.indices), classes)
+            except Exception:
+                answer = encode(ExceptionWrapper(where=f"in loading process {info.id}"), classes)
+            yield number, answer
+
+    def _open(self) -> tuple[Rows, list[type]]:
+        contents, self.contents = self.contents, None
+        if isinstance(contents, SharedPayload):
+            return contents.open()  # type: ignore[no-any-return]
+        _reopen_files()
+        rows, classes = contents
+        return copy.copy(rows), classes  # The copy has a new lock. Another thread of the parent may have held it.
+
+
+def confirm_start(rows: Rows, indices: list[int]) -> None:
+    """Do nothing. The answer to this request shows that a process has received the dataset."""
+
+
+def initialize(rows: Rows, indices: list[int]) -> None:
+    """Make ``get_worker_info().dataset`` the user's dataset, and call the user's ``worker_init_fn``."""
+    info = get_worker_info()
+    options = rows._worker_options
+    assert info is not None
+    assert options is not None
+    object.__setattr__(info, "dataset", options.dataset)
+    if options.worker_init_fn is not None:
+        options.worker_init_fn(info.id)
+
+
+def _seed(key: tuple[int, ...]) -> None:
+    """Seed the global RNGs. The three libraries share an algorithm, so equal seeds would give related numbers."""
+    torch_seed, python_seed, numpy_seed = np.random.SeedSequence(key[0], spawn_key=key[1:]).generate_state(3).tolist()
+    torch.default_generator.manual_seed(torch_seed)
+    random.seed(python_seed)
+    np.random.seed(numpy_seed)
+
+
+def _reopen_files() -> None:
+    """Give a forked process its own position in each file that is open for reading. Only Linux allows this.
+
+    The processes would otherwise share the positions, and read each other's samples after a ``seek``.
+    """
+    for name in os.listdir(OPEN_FILES) if os.path.isdir(OPEN_FILES) else ():
+        path = f"{OPEN_FILES}/{name}"
+        descriptor = int(name)
+        if descriptor <= 2 or not os.path.exists(path) or not stat.S_ISREG(os.fstat(descriptor).st_mode):
+            continue
+        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+        if flags != os.O_WRONLY:
+            own = os.open(path, flags)
+            os.lseek(own, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+            os.dup2(own, descriptor, inheritable=os.get_inheritable(descriptor))
+            os.close(own)
+
+
+def _exit_with_parent() -> None:
+    wait_for_parent_exit()
+    os._exit(1)
