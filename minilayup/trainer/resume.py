@@ -21,7 +21,7 @@ from ..runtime.scheduling.clocks import RealClock, VirtualClock
 from ..task import Task
 from ..weights.replica import get_frozen_parameters
 from . import validation
-from .checkpoint.frozen import LazyState, defer_frozen_weights
+from .checkpoint.frozen import LazyState, defer_frozen_weights, repair_frozen_weights
 from .checkpoint.restart import get_saved_settings, is_budget_spent, match_data, read_run
 from .checkpoint.weights import build_state_dict, describe_model, restore_frozen_weights
 from .config.devices import select_devices
@@ -80,8 +80,9 @@ def resume(
     replaces all three.
 
     With ``samples=0``, or if the run has finished and no new condition is passed, the checkpoint's result is returned
-    without training. That needs no launcher and no GPU, whichever engine wrote the file, and it writes nothing.
-    ``on_evaluation`` then receives only the final evaluation, and ``watch`` is not called.
+    without training. That needs no launcher and no GPU, whichever engine wrote the file, and it writes no checkpoint.
+    ``on_evaluation`` then receives only the final evaluation, and ``watch`` is not called. For a finished run,
+    ``save=path`` without ``samples=0`` repairs a missing or damaged file of frozen weights.
 
     Args:
         path: A checkpoint written by ``train(..., save=path)`` or `Result.save`.
@@ -128,7 +129,8 @@ def resume(
         task = make_task(config["task"], config["task_name"])
     check_type("task", task, Task, "the Task that the checkpoint was trained on")
 
-    is_read_only = samples == 0
+    is_explicit_read = samples == 0
+    is_read_only = is_explicit_read
     if is_read_only or (samples is None and seconds is None and target is None):
         samples = config["samples"]
         seconds = config["seconds"]
@@ -171,7 +173,10 @@ def resume(
             if save not in (None, path):
                 warn(f"Nothing was trained, so {save} is not written. To train further, pass a higher limit.")
             with RNG_LOCK, seeded(plan.seed, plan.devices):  # A method may draw random numbers when it is set up.
-                return _load_result(plan, state, settings | get_saved_settings(state))
+                result = _load_result(plan, state, settings | get_saved_settings(state))
+            if save == path and not is_explicit_read:
+                result.unsaved = repair_frozen_weights(path, state, plan.model)
+            return result
 
         state["stopped_early"] = False
         return run_plan(

@@ -27,7 +27,7 @@ from ..weights.gradients import resolve_max_norm
 from ..weights.model_checks import check_model, warn_about_evaluation_mode
 from ..weights.replica import device_of
 from . import validation
-from .checkpoint.frozen import recreate_model
+from .checkpoint.frozen import recreate_model, repair_frozen_weights
 from .checkpoint.restart import (
     find_checkpoint,
     get_saved_settings,
@@ -267,7 +267,11 @@ def train(
                 )
                 settings |= get_saved_settings(state)
                 # Saving the checkpoint again would replace the settings that it was trained with by those of this call.
-                save = save_every = None
+                result = run_plan(
+                    plan, engine, settings, save=None, save_every=None, state=state, progress=progress, watch=watch
+                )
+                result.unsaved = repair_frozen_weights(str(save), state, plan.model)
+                return result
         return run_plan(
             plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
         )

@@ -9,7 +9,7 @@ import hashlib
 import io
 import os
 import zipfile
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress
@@ -121,6 +121,27 @@ def write_frozen_weights(checkpoint: Path, state: dict[str, Any], written: dict[
     return ""
 
 
+def repair_frozen_weights(checkpoint: str | Path, state: dict[str, Any], model: nn.Module) -> str:
+    """Write a finished checkpoint's file of frozen weights if it is missing or damaged, and warn if that fails.
+
+    Args:
+        checkpoint: The checkpoint file, which is left unchanged.
+        state: Its contents.
+        model: The initial model, after `restore_frozen_weights` has verified it.
+
+    Returns:
+        Why the weights could not be written, or an empty string.
+    """
+    is_leader = not state["ranks"] or os.getenv("RANK", "0") == "0"
+    if "frozen_file" not in state or not is_leader:
+        return ""
+    weights = list(compress(get_frozen_parameters(model), state["frozen"]))
+    path = Path(os.path.realpath(os.path.expanduser(checkpoint)))
+    if message := write_frozen_weights(path, {**state, "frozen_weights": weights}, {}):
+        warn(message)
+    return message
+
+
 def _serialize(weight: Tensor) -> bytes:
     buffer = io.BytesIO()
     # Saving the tensor itself would permanently duplicate copy-on-write memory.
@@ -137,7 +158,7 @@ def flatten(tensor: Tensor) -> list[Tensor]:
 
 
 def read_frozen_weights(
-    checkpoint: str | Path, state: dict[str, Any], indices: Collection[int], fix: str
+    checkpoint: str | Path, state: dict[str, Any], indices: set[int], fix: str
 ) -> Iterator[tuple[int, Tensor | list[Tensor]]]:
     """Yield some of a checkpoint's frozen parameters, each after its index. A wrapper is a list of its tensors.
 
@@ -150,25 +171,27 @@ def read_frozen_weights(
     Raises:
         DataError: If the file of the frozen weights is missing or damaged.
     """
+    if not indices:
+        return
     link = Path(os.path.expanduser(checkpoint))
     candidates = [each.parent / state["frozen_file"] for each in (link, link.resolve())]
     path = next(filter(os.path.isfile, candidates), candidates[-1])
     stored = [index for index, digest in enumerate(state["frozen"]) if digest]
-    for position, index in enumerate(stored):
-        if index not in indices:
-            continue
-        try:
-            with zipfile.ZipFile(path) as archive:  # It verifies the record's checksum.
-                weight = torch.load(io.BytesIO(archive.read(str(position))), weights_only=True)
-            if "".join(hash_tensors(tensors(weight))) != state["frozen"][index]:
-                raise DataError("it holds other weights")
-        except Exception as error:  # The type depends on the damage.
-            reason = getattr(error, "strerror", None) or str(error).partition("\n")[0]
-            raise DataError(
-                f"The frozen weights of {checkpoint} cannot be read from {path} ({reason}). Copy that file from the "
-                f"folder in which the checkpoint was written, or {fix}."
-            ) from error
-        yield index, weight
+    try:
+        with zipfile.ZipFile(path) as archive:  # Opening it reads the list of all records, so do that only once.
+            for position, index in enumerate(stored):
+                if index in indices:
+                    record = archive.read(str(position))  # This verifies its checksum.
+                    weight = torch.load(io.BytesIO(record), weights_only=True)
+                    if "".join(hash_tensors(tensors(weight))) != state["frozen"][index]:
+                        raise DataError("it holds other weights")
+                    yield index, weight
+    except Exception as error:  # The type depends on the damage.
+        reason = getattr(error, "strerror", None) or str(error).partition("\n")[0]
+        raise DataError(
+            f"The frozen weights of {checkpoint} cannot be read from {path} ({reason}). Copy that file from the "
+            f"folder in which the checkpoint was written, or {fix}."
+        ) from error
 
 
 def defer_frozen_weights(plan: Plan, trained: nn.Module) -> Callable[[], Sequence[Tensor]]:

@@ -138,7 +138,7 @@ def restore_frozen_weights(model: nn.Module, path: str | Path, state: dict[str, 
         state["attempts"] = [*get_attempts(state), "other frozen weights"]
     elif different:
         fix = f"pass a task with the same frozen weights. In this one, '{names[different[0]]}' differs"
-        for index, weight in read_frozen_weights(path, state, different, fix):
+        for index, weight in read_frozen_weights(path, state, set(different), fix):
             parts = flatten(parameters[index])
             if [part.shape for part in parts] != [part.shape for part in tensors(weight)]:
                 raise mismatch

@@ -148,6 +148,55 @@ def test_without_the_file_only_the_same_frozen_weights_resume(path, damage):
     assert_same(lu.resume(path, task=start_script(2)).model, train_plain(lambda: create_model(1)))
 
 
+@pytest.mark.filterwarnings("ignore:.*is of a finished run")
+@pytest.mark.parametrize(("damage", "call"), [("missing", "train"), ("corrupt", "train"), ("missing", "resume")])
+def test_repeating_a_finished_call_repairs_the_file(path, damage, call):
+    train(start_script(1), save=path)
+    DAMAGES[damage](find_frozen_file(path))
+    before = path.read_bytes()
+    if call == "train":
+        result = train(start_script(1), save=path, resume=True)
+    else:
+        result = lu.resume(path, task=start_script(1), save=path)
+    assert not result.unsaved
+    assert path.read_bytes() == before
+    torch.testing.assert_close(lu.load_state_dict(path), train_plain(lambda: create_model(1)).state_dict())
+
+
+@pytest.mark.filterwarnings("ignore:.*is of a finished run")
+def test_failed_repair_is_reported(path):
+    train(start_script(1), samples=8, save=path)
+    find_frozen_file(path).unlink()
+    with patch.object(zipfile.ZipFile, "writestr", side_effect=OSError(errno.ENOSPC, "No space left on device")):
+        with pytest.warns(UserWarning, match="No space left"):
+            result = train(start_script(1), samples=8, save=path, resume=True)
+    assert "frozen weights" in result.unsaved
+
+
+def repeat_finished_call_on_ranks(folder):
+    path = folder / os.environ["RANK"] / "run.pt"
+    with pytest.warns(UserWarning, match="finished run"):
+        train(start_script(1), lu.SyncSGD(2), engine="torchrun", samples=48, save=path, resume=True)
+
+
+@pytest.mark.slow
+def test_only_the_leader_repairs_the_file(path):
+    lu.launch(train_on_ranks, 2, path, 1, 48)
+    for rank in "01":
+        path.with_name(rank).mkdir()
+        shutil.copy(path, path.with_name(rank))
+    lu.launch(repeat_finished_call_on_ranks, 2, path.parent)
+    torch.testing.assert_close(lu.load_state_dict(path.with_name("0") / "run.pt"), lu.load_state_dict(path))
+    assert os.listdir(path.with_name("1")) == ["run.pt"]
+
+
+def test_reading_opens_the_file_once(path):
+    train(start_script(1), samples=8, save=path)
+    with patch.object(zipfile, "ZipFile", wraps=zipfile.ZipFile) as opening:
+        lu.load_state_dict(path)
+    assert [call.args[0] for call in opening.call_args_list].count(find_frozen_file(path)) == 1
+
+
 def test_file_of_another_base_model_is_rejected(path):
     other = path.parent / "other" / "run.pt"
     other.parent.mkdir()
