@@ -67,6 +67,10 @@ class Timeline:
                 self._advance()
             return self._latest
 
+    def copy(self) -> Timeline:
+        """Return a timeline that computes every step anew."""
+        return Timeline(self._initial, self._total_steps)
+
     def has_same_steps(self, other: Timeline) -> bool:
         """Return whether another timeline sets the same rates and momenta, within the run or its first steps."""
 

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import nn
 
 from ..errors import DIVERGENCE_ADVICE, ArgumentError, DataError, answering, check_type, choose, warn
 from ..host.process_state import RNG_LOCK, seeded
@@ -22,11 +21,19 @@ from ..task import Task
 from ..weights.replica import get_frozen_parameters
 from . import validation
 from .checkpoint.frozen import LazyState, defer_frozen_weights, repair_frozen_weights
-from .checkpoint.restart import get_saved_settings, is_budget_spent, match_data, read_run
+from .checkpoint.restart import (
+    find_edits,
+    get_saved_settings,
+    get_scheduled_samples,
+    is_budget_spent,
+    match_data,
+    read_run,
+    refuse_edits,
+)
 from .checkpoint.weights import build_state_dict, describe_model, restore_frozen_weights
 from .config.devices import select_devices
 from .config.plan import Plan
-from .config.serialization import deserialize_plan, make_task
+from .config.serialization import deserialize_plan, make_task, record_plan, serialize_optimizer_arguments
 from .engines.assembly import Assembly
 from .engines.in_process import Threads
 from .engines.loading import start_loading
@@ -77,7 +84,8 @@ def resume(
     SIGTERM or an earlier limit adds a checkpoint, which can change how the workers interleave.
 
     The checkpoint's stopping conditions apply by default. Passing any of ``samples``, ``seconds`` and ``target``
-    replaces all three.
+    replaces all three. The remaining steps use the hyperparameters and the schedule that you pass, even if they differ
+    from the original ones. The optimizer must keep its class and parameter groups, and the run's ``lr=`` still applies.
 
     With ``samples=0``, or if the run has finished and no new condition is passed, the checkpoint's result is returned
     without training. That needs no launcher and no GPU, whichever engine wrote the file, and it writes no checkpoint.
@@ -97,7 +105,7 @@ def resume(
         schedule: The original learning rate schedule. Required only for a custom schedule.
         optimizer: The original ``optimizer`` argument, if there was one.
         scheduler: The original ``scheduler`` argument, if there was one. It continues at the checkpoint's step, and
-            keeps the original run's ``scheduler_every`` and total number of steps.
+            keeps the original run's ``scheduler_every``. Its total number of steps follows ``samples``.
         devices: Devices for replicas and data. Default: those of the original run, which this machine may lack, or
             the CPU if the checkpoint is only read.
         save: Path of a new checkpoint, which may be ``path``. It is written at the end of the run, and on Ctrl-C or
@@ -116,7 +124,8 @@ def resume(
             task has other frozen weights and the file with the original ones is missing, if training would continue
             with another `Task.data_hash`, or if ``save`` cannot be written. Raised before training starts.
         ArgumentError: If a custom object was not passed again, the devices are unavailable, or a new sample or time
-            limit has already been reached.
+            limit has already been reached. Also if the optimizer has another class or other parameter groups, or if the
+            run has finished and an edited optimizer or schedule would have no effect.
     """
     validation.check_checkpointing(save, save_every)
     validation.check_callback(on_evaluation)
@@ -149,7 +158,10 @@ def resume(
     with report_startup_errors():
         task = match_data(task, state, path, is_read_only)
         restore_frozen_weights(model, path, state)
-    rule = _resolve_rule(config, task, model, method, rule=rule, optimizer=optimizer, scheduler=scheduler)
+    arguments = _collect_optimizer_arguments(config, rule=rule, optimizer=optimizer, scheduler=scheduler)
+    arguments["samples"] = get_scheduled_samples(state, samples, seconds)
+    if optimizer is not None or scheduler is not None:  # Otherwise, the checkpoint has the rule unless it was passed.
+        rule = validation.resolve_rule(task, model, method, batch_size=config["batch_size"], **arguments)
     overrides = {"method": method, "rule": rule, "schedule": schedule, "on_evaluation": on_evaluation}
     plan = deserialize_plan(
         config,
@@ -160,13 +172,19 @@ def resume(
         samples=samples,
         seconds=seconds,
         target=target,
-        optimizer_arguments=config.get("optimizer_arguments"),
+        optimizer_arguments=serialize_optimizer_arguments(**arguments),
+        optimizer_record=None,
         **{name: value for name, value in overrides.items() if value is not None},
     )
     with start_loading(plan, get_engine_name(engine), is_saved=save is not None) as plan:
         plan = validation.dry_run(plan)
+        if not is_explicit_read:
+            plan = replace(plan, optimizer_record=record_plan(plan))
+            with report_startup_errors():
+                _check_edits(path, find_edits(state, plan), is_finished=is_read_only)
 
         settings = {**config, **describe_run(plan, config["engine"]), "resumed": str(path)}
+        settings.pop("optimizer_record", None)
         if not task.data_hash:
             settings.pop("data_hash", None)
         if is_read_only:
@@ -234,31 +252,27 @@ def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) ->
     return replace(result, waiting=[], state=LazyState(state.copy, defer_frozen_weights(plan, result.model)))
 
 
-def _resolve_rule(
-    config: dict[str, Any], task: Task, model: nn.Module, method: Method, *, rule: Any, optimizer: Any, scheduler: Any
-) -> Rule | None:
-    """Rebuild the optimizer from the arguments of `resume`. Return None to use the one stored in the checkpoint."""
+def _collect_optimizer_arguments(
+    config: dict[str, Any], *, rule: Any, optimizer: Any, scheduler: Any
+) -> dict[str, Any]:
+    """Complete the optimizer arguments of `resume` with those that the checkpoint stores, except for ``samples``."""
     original = config.get("optimizer_arguments") or {}
     for name, value in (("optimizer", optimizer), ("scheduler", scheduler)):
         if original.get(name) and value is None:
             raise ArgumentError(f"The run used {name}=, which a checkpoint cannot store. Pass it again as {name}=.")
-    if optimizer is None and scheduler is None:
-        return rule  # type: ignore[no-any-return]
-
-    if rule is None and optimizer is None:
+    if rule is None and optimizer is None and scheduler is not None:
         rule = deserialize(original.get("rule", config["rule"]), "rule")
-    return validation.resolve_rule(
-        task,
-        model,
-        method,
-        samples=original.get("samples", config["samples"]),
-        batch_size=config["batch_size"],
-        rule=rule,
-        optimizer=optimizer,
-        scheduler=scheduler,
-        scheduler_every=original.get("scheduler_every"),
-        lr=original.get("lr"),
-    )
+    stored = {name: original.get(name) for name in ("scheduler_every", "lr")}
+    return {"rule": rule, "optimizer": optimizer, "scheduler": scheduler, **stored}
+
+
+def _check_edits(path: str | Path, edits: dict[str, str], is_finished: bool) -> None:
+    """Refuse the results of `find_edits` that cannot take effect. Training applies new hyperparameters and rates."""
+    structure = [edits[key] for key in ("class", "parameter groups") if key in edits]
+    refuse_edits(path, structure, "The saved state belongs to the original optimizer, so pass that one.")
+    if is_finished:
+        fix = "The run has finished. Pass a higher limit to train further, or samples=0 to read the earlier result."
+        refuse_edits(path, edits.values(), fix)
 
 
 def parse_engine(text: str) -> Engine:

@@ -4,6 +4,7 @@ import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -42,7 +43,7 @@ from .checks.preflight import check_formats
 from .checks.schedule_check import check_learning_rates
 from .config.devices import check_gpu_copies, select_devices
 from .config.plan import Plan
-from .config.serialization import serialize_optimizer_arguments, summarize_plan
+from .config.serialization import record_plan, serialize_optimizer_arguments, summarize_plan
 from .engines.in_process import Threads, Virtual, run_in_threads, run_virtual
 from .engines.loading import start_loading
 from .engines.processes import Processes, run_in_processes
@@ -160,6 +161,8 @@ def train(
             the calling thread while training is paused. If it returns True, the run stops.
         resume: Whether to continue from ``save`` if that file exists, so that a restarted job can repeat the same
             call. If the checkpoint is of a finished run, its result is returned without training, with a warning.
+            An edited optimizer raises an error. So does an edited schedule or scheduler, unless the limit on samples
+            has changed too. A scheduler then receives the new total number of steps.
         hold: Number of consecutive evaluations that must meet ``target`` to stop the run.
         score_worker0: Whether each evaluation also scores worker 0's replica, which doubles its cost.
 
@@ -218,7 +221,7 @@ def train(
         "scheduler": scheduler,
         "scheduler_every": validation.resolve_scheduler_interval(task, scheduler, scheduler_every),
         "lr": lr,
-        "samples": get_scheduled_samples(state, samples),
+        "samples": get_scheduled_samples(state, samples, seconds),
     }
     rule = validation.resolve_rule(task, model, method, batch_size=batch_size, **optimizer_arguments)
     plan = Plan(
@@ -253,6 +256,8 @@ def train(
     )
     with start_loading(plan, engine_name, is_saved=save is not None) as plan:
         plan = validation.dry_run(plan)
+        if save is not None:  # A restarted job sees the user's objects as they are now, not as training leaves them.
+            plan = replace(plan, optimizer_record=record_plan(plan))
 
         # Run it.
         settings = describe_run(plan, repr(engine))

@@ -3,15 +3,18 @@
 import math
 import os
 import re
+from collections.abc import Iterable
 from copy import copy
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from ...errors import ArgumentError, DataError, warn
 from ...methods.serialization import CUSTOM_TAG
+from ...optimizers.record import record_from_repr
 from ...task import Task
 from ..config.plan import Plan
-from ..config.serialization import serialize_plan
+from ..config.serialization import record_plan, serialize_plan
 from .file import read
 
 STOPPING_CONDITIONS = ("samples", "seconds", "target")
@@ -57,10 +60,55 @@ def match_data(task: Task, state: dict[str, Any], path: str | Path, is_read_only
     return task
 
 
-def get_scheduled_samples(state: dict[str, Any] | None, samples: int | None) -> int | None:
-    """Return the number of samples that a scheduler spans. As in `resume`, a higher limit does not stretch it."""
-    original: dict[str, int | None] = (state and state["what"].get("optimizer_arguments")) or {}
-    return original.get("samples", samples)
+def has_new_length(state: dict[str, Any], samples: int | None, seconds: float | None) -> bool:
+    """Return whether a run will train on from a checkpoint, with another limit on samples."""
+    return samples != state["what"]["samples"] and not is_budget_spent(state, samples, seconds)
+
+
+def get_scheduled_samples(state: dict[str, Any] | None, samples: int | None, seconds: float | None) -> int | None:
+    """Return the number of samples that a scheduler spans: the run's limit if that is new, or else the saved number."""
+    if state is None or has_new_length(state, samples, seconds):
+        return samples
+    saved: int | None = (state["what"].get("optimizer_arguments") or state["what"])["samples"]
+    return saved
+
+
+def find_edits(state: dict[str, Any], plan: Plan) -> dict[str, str]:
+    """Describe each difference between the optimizer and schedule of a checkpoint and those of a plan, by its key.
+
+    A schedule may depend on the length of the run, so it is not compared if that has changed.
+    """
+    config = state["what"]
+    if "optimizer_record" in config:
+        saved = config["optimizer_record"]
+        current = plan.optimizer_record or record_plan(plan)
+    elif config["rule"]["kind"] == CUSTOM_TAG:
+        saved = record_from_repr(config["rule"]["name"])
+        current = record_from_repr(repr(plan.rule))
+    else:
+        return {}
+
+    # Another release of PyTorch may have more hyperparameters, so only those that both records have are compared.
+    edits = {
+        key: f"the optimizer's {key} was {saved['optimizer'][key]} and is now {value}"
+        for key, value in current["optimizer"].items()
+        if saved["optimizer"].get(key, value) != value
+    }
+    if saved["rates"] and not has_new_length(state, plan.samples, plan.seconds):
+        original = replace(plan, samples=config["samples"])
+        rates = current["rates"] if plan.samples == original.samples else record_plan(original)["rates"]
+        # Another machine may round differently.
+        changed = [key for key, value in rates.items() if not math.isclose(saved["rates"].get(key, value), value)]
+        if changed:
+            repeated = record_plan(original)["rates"]  # A schedule that reads a clock or an RNG cannot be compared.
+            edits |= {key: f"{key} gives other values" for key in changed if repeated.get(key) == rates[key]}
+    return edits
+
+
+def refuse_edits(path: str | Path, edits: Iterable[str], fix: str) -> None:
+    """Raise `ArgumentError` for the first of some results of `find_edits`, if there is one."""
+    for edit in edits:
+        raise ArgumentError(f"{path} was trained with another optimizer or schedule: {edit}. {fix}")
 
 
 def prepare_restart(state: dict[str, Any], path: str, plan: Plan, engine: str) -> None:
@@ -78,12 +126,23 @@ def prepare_restart(state: dict[str, Any], path: str, plan: Plan, engine: str) -
     # An engine's options, such as its timeouts, may change.
     saved = {**state["what"], "engine": state["what"]["engine"].partition("(")[0]}
     current = {**serialize_plan(plan), "engine": engine.partition("(")[0]}
+    exempt = {*MAY_CHANGE, "optimizer_record"}
+    if has_new_length(state, plan.samples, plan.seconds):
+        exempt.add("schedule")
+        if saved.get("optimizer_arguments"):
+            saved["optimizer_arguments"] = {**saved["optimizer_arguments"], "samples": plan.samples}
     for name, value in current.items():
-        if name in saved and name not in MAY_CHANGE and not _is_same(saved[name], value):
+        if name in saved and name not in exempt and not _is_same(saved[name], value):
             raise ArgumentError(
                 f"{path} was saved with {name}={saved[name]!r}, but this run has {name}={value!r}. "
                 "Pass the original arguments to resume it, or another save= path to start a new run."
             )
+    refuse_edits(
+        path,
+        find_edits(state, plan).values(),
+        "Pass the original arguments to resume it, or another save= path to start a new run. To train further with "
+        "new hyperparameters, pass them to minilayup.resume.",
+    )
     if any(saved[name] != current[name] for name in STOPPING_CONDITIONS):
         state["stopped_early"] = False
 
@@ -109,5 +168,5 @@ def _is_same(saved: Any, current: Any) -> bool:
     if not isinstance(saved, dict) or not isinstance(current, dict):
         return bool(saved == current)
     if saved.get("kind") == current.get("kind") == CUSTOM_TAG:
-        return True  # Only the repr is stored, which may contain a memory address.
+        return True  # The repr may contain a memory address. `find_edits` compares optimizers and schedules.
     return all(_is_same(saved[key], current[key]) for key in (saved.keys() & current.keys()) - DATA_LOCATION)

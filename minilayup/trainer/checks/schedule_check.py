@@ -22,7 +22,7 @@ CLOCK_ADVICE = (
     "schedule= counts samples, and scheduler= steps after one batch per replica. For a scheduler that was written for "
     "epochs or for another method, pass scheduler_every='epoch' or the number of samples per step."
 )
-RESUME_ADVICE = "A resumed run keeps its original number of steps. To train further, pass a schedule with a new length."
+RESUME_ADVICE = "To train a resumed run further, pass a longer schedule=, or a scheduler= that takes the steps."
 
 
 def check_learning_rates(plan: Plan, start: int, end: int) -> None:

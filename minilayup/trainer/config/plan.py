@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from ...optimizers.record import Record
 from ...rules import Rule, Schedule
 from ...runtime.comm.links import Links
 from ...runtime.method import Method
@@ -33,6 +34,7 @@ class Plan:
         every: Number of samples between two evaluations. Or an ascending list of the sample counts of the first
             evaluations, after which they follow at multiples of the last count.
         optimizer_arguments: What `minilayup.resume` needs to rebuild ``rule`` from a torch optimizer or scheduler.
+        optimizer_record: The result of `record_plan`, if it was computed before training.
         traits: What a trial batch has shown about the model.
     """
 
@@ -65,6 +67,7 @@ class Plan:
     moving: MovingStraggler | None = None
     hold: int = 1
     score_worker0: bool = True
+    optimizer_record: Record | None = None
 
     @cached_property
     def frozen_digests(self) -> list[str]:

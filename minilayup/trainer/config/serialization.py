@@ -10,6 +10,7 @@ from typing import Any
 from ... import rules, tasks
 from ...errors import ArgumentError
 from ...methods.serialization import deserialize, serialize
+from ...optimizers.record import Record, record_optimizer
 from ...task import Task
 from .plan import Plan
 
@@ -27,7 +28,13 @@ def serialize_plan(plan: Plan) -> dict[str, Any]:
         "task_name": plan.task.name,
         **_describe_data(plan.task),
         "optimizer_arguments": plan.optimizer_arguments,
+        "optimizer_record": plan.optimizer_record or record_plan(plan),
     }
+
+
+def record_plan(plan: Plan) -> Record:
+    """Return the record of a plan's optimizer and schedule."""
+    return record_optimizer(plan.rule, plan.schedule, plan.samples, plan.batch_size)
 
 
 def serialize_optimizer_arguments(
@@ -128,6 +135,7 @@ def _get_simple_fields(plan: Plan) -> dict[str, Any]:
         "slow",
         "on_evaluation",
         "optimizer_arguments",
+        "optimizer_record",
         "traits",
     )
     return {field.name: getattr(plan, field.name) for field in dataclasses.fields(Plan) if field.name not in special}

@@ -525,10 +525,8 @@ def test_restart_rejects_other_optimizer_arguments(changed, path):
 def test_restart_with_a_higher_limit_equals_resume(path):
     train(path, lr=0.1, **SCHEDULED)
     for samples in (96, 128):
-        with pytest.warns(UserWarning, match="A resumed run keeps its original number of steps"):
-            expected = lu.resume(path, task=make_task(), samples=samples, progress=False, **SCHEDULED)
-        with pytest.warns(UserWarning, match="A resumed run keeps its original number of steps"):
-            assert_same_weights(train(path, samples=samples, resume=True, lr=0.1, **SCHEDULED), expected)
+        expected = lu.resume(path, task=make_task(), samples=samples, progress=False, **SCHEDULED)
+        assert_same_weights(train(path, samples=samples, resume=True, lr=0.1, **SCHEDULED), expected)
 
 
 @pytest.mark.slow
