@@ -85,11 +85,15 @@ class SharedPayload:
         move_weights: Whether to treat the parameters and buffers of modules like other tensors, so that the sender
             shares them with the receivers, as in ``torch.multiprocessing``.
         copy: Whether to treat all tensors like weights, so that no shared memory outlasts the payload.
+        inherited: Parts of ``obj`` that can be pickled only while a process starts, such as a lock, by their IDs.
     """
 
-    def __init__(self, obj: Any, move_weights: bool = False, copy: bool = False) -> None:
+    def __init__(
+        self, obj: Any, move_weights: bool = False, copy: bool = False, inherited: dict[int, Any] | None = None
+    ) -> None:
         file = io.BytesIO()
         pickler = PayloadPickler(file)
+        self._inherited = pickler.inherited = inherited or {}
         pickler.dump(obj)
         self._pickled = file.getvalue()
         self.gpu_tensors = pickler.gpu_tensors
@@ -124,6 +128,8 @@ class SharedPayload:
     def _look_up(self, key: int) -> Any:
         if key in self.gpu_tensors:
             return self.gpu_tensors[key]
+        if key in self._inherited:
+            return self._inherited[key]
         if key in self._separate:
             return self._separate[key]
         buffer = self._packed.numpy()[self._spans[key]]
@@ -168,6 +174,7 @@ class PayloadPickler(CodePickler):
         storages: The collected CPU storages, by the key that replaces them in the pickle.
         weights: The keys of the storages that hold parameters or buffers of modules.
         gpu_tensors: The collected GPU tensors, by the key that replaces them in the pickle.
+        inherited: Other objects to replace by their IDs.
     """
 
     def __init__(self, file: io.BytesIO) -> None:
@@ -178,6 +185,7 @@ class PayloadPickler(CodePickler):
         self.storages: dict[int, UntypedStorage] = {}
         self.weights: set[int] = set()
         self.gpu_tensors: dict[int, Tensor] = {}
+        self.inherited: dict[int, Any] = {}
 
     def reducer_override(self, obj: Any) -> Any:
         """Record the storages of a module's weights, then proceed as `CodePickler` does."""
@@ -191,9 +199,11 @@ class PayloadPickler(CodePickler):
         """Set tensor data aside and return the ID that replaces it in the pickle.
 
         Returns:
-            ``(key, dtype)`` for a storage, ``(key, None)`` for a GPU tensor, or None for an object to pickle normally.
-            The key indexes ``self.storages`` or ``self.gpu_tensors``.
+            ``(key, dtype)`` for a storage, ``(key, None)`` for a GPU tensor or an inherited object, or None for an
+            object to pickle normally.
         """
+        if id(obj) in self.inherited:
+            return id(obj), None
         if isinstance(obj, Tensor) and obj.device.type not in ("cpu", "meta"):
             self.gpu_tensors[id(obj)] = obj if obj.is_leaf else obj.detach()  # a hook may have stored an activation
             return id(obj), None

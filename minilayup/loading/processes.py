@@ -74,6 +74,7 @@ class LoadingProcesses:
             )
             answers: Any = iter(loader)
         self._processes: list[multiprocessing.Process] = list(answers._workers)
+        self._loader_queues = list(answers._index_queues)
         # PyTorch would raise in the main thread as soon as a process dies, even while that writes a checkpoint.
         _remove_worker_pids(id(answers))
         answers._worker_pids_set = False
@@ -165,7 +166,10 @@ class LoadingProcesses:
                 process.kill()
                 process.join()
             self._receiver.join(EXIT_TIMEOUT)
+            for queue in (*self._queues, *self._loader_queues):
+                if queue._thread is not None and not self._receiver.is_alive():  # It holds the queue's semaphores.
+                    queue._thread.join(EXIT_TIMEOUT)
             self._failure = "The run has ended, and with it its loading processes."
             self._processes = []
-            self._queues = []
+            self._queues = self._loader_queues = []
             self._futures.clear()

@@ -8,12 +8,17 @@ With any other start method, the processes receive a copy of the dataset and of 
 never import the script, so it needs no ``__main__`` guard.
 """
 
+import ctypes
 import multiprocessing
+import socket
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
+from multiprocessing.queues import Queue, SimpleQueue
+from multiprocessing.sharedctypes import SynchronizedBase
+from multiprocessing.synchronize import Condition, SemLock
 from typing import Any
 
 import numpy as np
@@ -90,7 +95,9 @@ def _start(
         options = replace(options, start_method=options.start_method or _choose_start_method(inspector))
         contents: Any = (rows, classes)
         if options.start_method != "fork":
-            contents = StartArgument(SharedPayload(contents, copy=True), get_worker_environment())
+            contents = StartArgument(
+                SharedPayload(contents, copy=True, inherited=inspector.inherited), get_worker_environment()
+            )
 
     processes = LoadingProcesses(contents, classes, options, seed, pinned_for, is_saved)
     deadline = time.monotonic() + START_TIMEOUT
@@ -123,7 +130,18 @@ class _Inspector(PayloadPickler):
     def persistent_id(self, obj: Any) -> Any:
         if isinstance(obj, np.ndarray) and not obj.dtype.hasobject:  # It may map a file that exceeds the memory.
             return 0
+        if isinstance(obj, socket.socket):
+            raise TypeError("processes cannot share a socket")
+        if _is_shared_by_inheritance(obj):
+            self.inherited[id(obj)] = obj
         return super().persistent_id(obj)
+
+
+def _is_shared_by_inheritance(obj: Any) -> bool:
+    """Return whether an object is one of those that `multiprocessing` passes only to a starting process."""
+    if isinstance(obj, (SemLock, Condition, Queue, SimpleQueue, SynchronizedBase)):
+        return True
+    return isinstance(obj, (ctypes.Array, ctypes.Structure, ctypes._SimpleCData)) and hasattr(obj, "_wrapper")
 
 
 class _Discard:

@@ -169,15 +169,33 @@ def test_collate_fn_beside_a_training_loader_is_rejected():
         make_task(DataLoader(PAIRS), collate_fn=mixup)
 
 
+class Normalizing(DataLoader):
+    def __iter__(self):
+        return ((x / 255, y) for x, y in super().__iter__())
+
+
+class Inheriting(Normalizing):
+    pass
+
+
+class OwnIterator(DataLoader):
+    def _get_iterator(self):
+        return reversed(list(super()._get_iterator()))
+
+
 @pytest.mark.parametrize("split", ["train", "test"])
-def test_unused_num_workers_warns_and_names_the_alternatives(split, recwarn):
-    make_task(DataLoader(PAIRS), DataLoader(PAIRS))
-    assert not recwarn
-    task = make_task(**{"train": PAIRS, split: DataLoader(PAIRS, num_workers=1)})
-    task.skewed(0.5).to("cpu")  # A copy does not warn again.
-    (warning,) = recwarn
-    assert all(word in str(warning.message) for word in ("num_workers", "lu.layup", "core.train", "augment="))
-    assert warning.filename == __file__
+@pytest.mark.parametrize("loader_class", [Normalizing, Inheriting, OwnIterator])
+def test_loader_that_iterates_in_its_own_way_is_refused(loader_class, split):
+    with pytest.raises(lu.ArgumentError, match=f"{split}: {loader_class.__name__} defines its own.*collate_fn"):
+        make_task(**{"train": PAIRS, split: loader_class(PAIRS)})
+
+
+def test_subclass_of_the_loader_that_only_sets_arguments_is_accepted():
+    class Preset(DataLoader):
+        def __init__(self, dataset):
+            super().__init__(dataset, batch_size=3)
+
+    assert make_task(Preset(PAIRS)).train.loader_options["batch_size"] == 3
 
 
 class Centered(TensorDataset):

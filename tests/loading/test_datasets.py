@@ -1,0 +1,227 @@
+"""The datasets and loader options that people have work in loading processes."""
+
+import multiprocessing
+import os
+import socket
+import sys
+import types
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+import torch
+from common import slow_case
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate, get_worker_info
+
+import minilayup as lu
+from minilayup.loading import responder
+from minilayup.loading.start import load_in_processes
+
+pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="Other systems do not fork.")
+
+X = torch.randn(48, 3, generator=torch.Generator().manual_seed(0))
+Y = X.sum(1, keepdim=True)
+MODEL = nn.Linear(3, 1)
+
+
+def loss(model, batch):
+    return (model(batch[0]) - batch[1]).square().mean()
+
+
+class Pairs(Dataset):
+    def __len__(self):
+        return len(X)
+
+    def __getitem__(self, index):
+        return X[index], Y[index]
+
+
+def train(dataset, method=None, loss=loss, engine="threads", task_class=lu.Task, **options):
+    loader = DataLoader(dataset, 4, **{"num_workers": 2, **options})
+    return lu.train(
+        task_class(MODEL, loader, loader, loss), method or lu.SGD(), epochs=1, engine=engine, progress=False
+    )
+
+
+def check_equals_tensors(result, method=None):
+    expected = train(TensorDataset(X, Y), method, num_workers=0)
+    assert torch.equal(result.model.weight, expected.model.weight)
+    assert [point.score for point in result.points] == [point.score for point in expected.points]
+
+
+@pytest.mark.ci_cases("None-*", "spawn-processes")
+@pytest.mark.parametrize(
+    "context, engine",
+    [
+        (None, "threads"),
+        slow_case(None, "processes"),
+        slow_case("forkserver", "threads"),
+        slow_case("spawn", "processes"),
+    ],
+)
+def test_classes_and_lambdas_that_cannot_be_imported(context, engine):
+    class Batch(NamedTuple):
+        x: torch.Tensor
+        y: torch.Tensor
+
+    class Local(Dataset):
+        def __init__(self):
+            self.x = X / 2
+            self.transform = lambda x: 2 * x
+
+        def __len__(self):
+            return len(self.x)
+
+        def __getitem__(self, index):
+            assert get_worker_info().dataset is self
+            return self.transform(self.x[index]), Y[index]
+
+    def check_class(model, batch):
+        assert type(batch) is Batch
+        return loss(model, batch)
+
+    dataset = Local()
+    options = {"multiprocessing_context": context, "collate_fn": lambda items: Batch(*default_collate(items))}
+    check_equals_tensors(train(dataset, None, check_class, engine, num_workers=1, **options))
+    assert not dataset.x.is_shared()
+
+
+@pytest.mark.parametrize("context, is_forked", [("fork", True), slow_case("forkserver", False)])
+def test_multiprocessing_context_is_used(context, is_forked):
+    rows = lu.data.Rows(DataLoader(Pairs(), num_workers=1, multiprocessing_context=context))
+    with load_in_processes(rows, seed=0) as rows:
+        [parent] = rows._map(get_parent, [torch.arange(1)])
+    assert (parent == os.getpid()) == is_forked
+
+
+def get_parent(rows, indices):
+    return os.getppid()
+
+
+class Scaled(Pairs):
+    def __getitem__(self, index):
+        return X[index] * settings.scale, Y[index]
+
+
+settings = types.SimpleNamespace(scale=0.0)
+
+
+@linux_only
+def test_variables_set_in_an_imported_module_apply(monkeypatch):
+    monkeypatch.setattr(settings, "scale", 1.0)
+    check_equals_tensors(train(Scaled()))
+
+
+class Sequential(Pairs):
+    """A dataset that reads on from the position of a module's open file."""
+
+    file = None
+
+    def __getitem__(self, index):
+        return os.read(self.file.fileno(), 1)[0]
+
+
+@linux_only
+@pytest.mark.parametrize("is_reopened", [True, False])
+def test_forked_processes_do_not_share_a_file_position(is_reopened, tmp_path, monkeypatch):
+    if not is_reopened:
+        monkeypatch.setattr(responder, "_reopen_files", bool)
+    (tmp_path / "data").write_bytes(bytes(range(8)))
+    with open(tmp_path / "data", "rb", buffering=0) as file:
+        file.seek(3)
+        monkeypatch.setattr(Sequential, "file", file)
+        with load_in_processes(lu.data.Rows(DataLoader(Sequential(), num_workers=2)), seed=0) as rows:
+            values = [rows.batch(torch.arange(1)).item() for _ in range(4)]
+        assert (values, file.tell()) == (([3, 3, 4, 4], 3) if is_reopened else ([3, 4, 5, 6], 7))
+
+
+class Connected(Pairs):
+    """A dataset that opens a connection on first use, after which it cannot be pickled."""
+
+    connection = None
+
+    def __getitem__(self, index):
+        self.connection = self.connection or socket.socket(socket.AF_UNIX)
+        return super().__getitem__(index)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_the_caller_never_reads_a_sample(is_cached, tmp_path):
+    dataset = Connected()
+    loader = DataLoader(dataset, 4, num_workers=1)
+    options = {"epochs": 1, "seeds": 1, "lr": 0.1, "cache": tmp_path if is_cached else None, "progress": False}
+    lu.compare(lu.Task(MODEL, loader, loader, loss), [lu.SGD(), lu.Hogwild(2)], **options)
+    assert dataset.connection is None
+
+
+def test_dataset_that_cannot_be_passed_on_is_read_by_the_caller():
+    dataset = Connected()
+    dataset[0]
+    with dataset.connection:
+        with pytest.warns(UserWarning, match="num_workers has no effect.*socket"):
+            check_equals_tensors(train(dataset))
+        check_equals_tensors(train(dataset, multiprocessing_context="fork"))
+
+
+class Counting(Pairs):
+    def __init__(self, context):
+        self.count = context.Value("i")
+        self.latest = context.RawArray("i", 1)
+        self.has_started = context.Event()
+
+    def __getitem__(self, index):
+        self.has_started.set()
+        self.latest[0] = index
+        with self.count:
+            self.count.value += 1
+        return index
+
+
+@pytest.mark.parametrize("context", [None, slow_case("forkserver")])
+def test_dataset_may_hold_objects_of_multiprocessing(context):
+    dataset = Counting(multiprocessing.get_context("forkserver"))
+    loader = DataLoader(dataset, num_workers=1, multiprocessing_context=context)
+    with load_in_processes(lu.data.Rows(loader), seed=0) as rows:
+        rows.batch(torch.arange(5))
+    assert (dataset.count.value, dataset.latest[0], dataset.has_started.is_set()) == (5, 4, True)
+
+
+class OwnGenerator(Pairs):
+    def __getitem__(self, index):
+        return X[index] + self.generator.random(), Y[index]
+
+
+def test_dataset_with_its_own_generator_is_reproducible_on_the_virtual_clock():
+    def seed_generator(worker_id):
+        get_worker_info().dataset.generator = np.random.default_rng(torch.initial_seed())
+
+    first, second = (train(OwnGenerator(), lu.LayUp(3), engine="virtual", worker_init_fn=seed_generator) for _ in "12")
+    assert torch.equal(first.model.weight, second.model.weight)
+
+
+def test_subclass_of_task_still_loads_its_own_batches():
+    class Shifted(lu.Task):
+        def batch(self, rows, device, seed, index):
+            return super().batch((rows + 1) % len(X), device, seed, index)
+
+    shifted, expected = (train(Pairs(), task_class=Shifted, num_workers=count) for count in (2, 0))
+    assert torch.equal(shifted.model.weight, expected.model.weight)
+    assert not torch.equal(shifted.model.weight, train(Pairs()).model.weight)
+
+
+def test_augment_applies_to_batches_from_loading_processes():
+    def run(count):
+        loader = DataLoader(Pairs(), 4, num_workers=count)
+        task = lu.Task(MODEL, loader, (X, Y), loss, augment=lambda batch, seed, index: (batch[0] + index / 9, batch[1]))
+        return lu.train(task, lu.SGD(), epochs=1, progress=False).model.weight
+
+    assert torch.equal(run(2), run(0))
+
+
+def test_tensor_dataset_starts_no_process():
+    rows = lu.data.Rows(DataLoader(TensorDataset(X, Y), num_workers=2))
+    with load_in_processes(rows, seed=0) as started:
+        assert started is rows

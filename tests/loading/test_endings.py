@@ -1,0 +1,144 @@
+"""Errors, killed loading processes and signals end a run cleanly, on any engine."""
+
+import multiprocessing
+import os
+import signal
+import time
+
+import pytest
+from forked import Forked
+from loading_cases import SAMPLES, Noisy, list_resources, make_task, read_log, train
+from torch.utils.data import DataLoader
+
+import minilayup as lu
+from minilayup.errors import DataError
+from minilayup.host.children import is_running
+from minilayup.loading import processes, start
+from tests.loading.test_guarantees import ENGINES, check, list_indices, on
+
+pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
+
+
+@pytest.fixture
+def log(tmp_path):
+    return tmp_path / "log"
+
+
+def get_traceback(reports):
+    assert all(report.get("leaks", []) == [] for report in reports)
+    return "".join(report.get("traceback", "") for report in reports)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_error_in_the_dataset_arrives_with_its_traceback(engine, log):
+    text = get_traceback(train(engine, "SyncSGD", {"log": log, "fault": "exception"}))
+    assert "OSError: image file is truncated" in text
+    assert "in __getitem__" in text
+
+
+def test_error_in_a_batch_that_is_only_loaded_ahead_is_not_raised(log):
+    options = {"epochs": None, "samples": 40, "shuffle": False}
+    assert check(train("virtual", "SGD", {"log": log, "fault": "exception"}, **options))["samples"] == 40
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_killed_loading_process_is_an_error(engine, log):
+    text = get_traceback(train(engine, "SyncSGD", {"log": log, "fault": "kill"}, shuffle=False))
+    assert "was killed by signal 9" in text
+
+
+def test_loaders_timeout_ends_the_wait_for_a_hung_dataset(log, monkeypatch):
+    monkeypatch.setattr(processes, "EXIT_TIMEOUT", 0.2)
+    task = make_task(log, fault="hang", timeout=1e-9)
+    before = list_resources()
+    with pytest.raises((lu.ProgramError, DataError), match="timeout=1e-09"):
+        lu.train(task, lu.SGD(), epochs=1, progress=False)
+    assert list_resources() <= before
+
+
+def test_error_in_the_worker_init_fn_is_raised(log):
+    def fail(worker_id):
+        raise KeyError("no such shard")
+
+    text = get_traceback(train("threads", "SGD", {"log": log, "worker_init_fn": fail}))
+    assert "no such shard" in text
+    assert "in fail" in text
+
+
+@pytest.mark.ci_cases("threads", "processes")
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["virtual", "threads", "processes", "torchrun"])
+def test_ctrl_c_ends_a_run_that_waits_for_a_hung_dataset(engine, log):
+    reports = train(engine, "LayUp", {"log": log, "fault": "interrupt and hang"}, is_isolated=True, shuffle=False)
+    assert "KeyboardInterrupt" in get_traceback(reports)
+
+
+@pytest.mark.ci_cases("threads-interrupt", "processes-terminate")
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["interrupt", "terminate"])
+@pytest.mark.parametrize("engine", ["virtual", "threads", "processes", "torchrun"])
+def test_signal_to_all_processes_saves_a_checkpoint_that_loses_no_batch(engine, fault, log, tmp_path):
+    options = {"epochs": 20, "save": str(tmp_path / "run.pt"), "resume": True, "shuffle": False}
+    reports = train(engine, "SyncSGD", {"log": log, "fault": fault, "num_workers": 1}, is_isolated=True, **options)
+    assert {report["error"] for report in reports} == {"KeyboardInterrupt" if fault == "interrupt" else "SystemExit"}
+    assert "DataError" not in get_traceback(reports)
+
+    check(train(engine, "SyncSGD", {"log": log}, **{**options, "epochs": 21}))
+    assert list_indices(read_log(log)) == sorted([*range(SAMPLES)] * 21)
+
+
+def train_until_killed(log):
+    def report(point, model):
+        print(*(process.pid for process in multiprocessing.active_children()), "started", flush=True)
+        signal.raise_signal(signal.SIGKILL)
+
+    lu.train(make_task(log), lu.SGD(), epochs=1, on_evaluation=report, progress=False)
+
+
+def is_alive(pid):
+    if not os.path.exists("/proc/self/stat"):
+        return is_running(pid)
+    try:
+        with open(f"/proc/{pid}/stat") as file:
+            return file.read().rpartition(") ")[2][0] != "Z"  # A container may never reap an orphan.
+    except OSError:
+        return False
+
+
+@pytest.mark.slow
+def test_loading_processes_exit_with_a_killed_parent(log):
+    process = Forked(__name__, [log], {}, entry="train_until_killed")
+    *pids, _ = process.communicate(120)[0].split()
+    process.wait()
+    assert len(pids) == 4
+    while any(is_alive(int(pid)) for pid in pids):  # The test's timeout ends this.
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize(
+    "engine, method, skew",
+    [on("virtual", lu.LocalSGD(3, 8), 0.0), on("virtual", lu.LayUp(2), 1.0), on("threads", lu.Hogwild(4), 0.0)]
+    + [on("processes", lu.LayUp(2), 0.0)],
+    ids=str,
+)
+def test_batches_in_memory_do_not_grow_with_the_run(engine, method, skew, log, monkeypatch):
+    held = []
+    take = start.Prefetcher.take
+
+    def count(self, *arguments):
+        held.append(len(self._pending))
+        return take(self, *arguments)
+
+    monkeypatch.setattr(start.Prefetcher, "take", count)
+    task = make_task(log, skew=skew, prefetch_factor=3)
+    lu.train(task, method, epochs=9, engine=engine, slow={0: 3.0}, evaluate_every=10_000, progress=False)
+    assert len(held) == 9 * 16
+    assert 6 <= max(held) <= 6 + method.workers  # A thread may have taken an index and not yet its batch.
+
+
+def test_killed_test_loader_keeps_the_trained_model(log):
+    task = make_task(log)
+    test = DataLoader(Noisy("kill"), 24, num_workers=1, worker_init_fn=task.train._worker_options.worker_init_fn)
+    result = lu.train(lu.Task(task.model, task.train, test, task.loss), lu.SGD(), epochs=1, progress=False)
+    assert result.samples == SAMPLES
+    assert "was killed by signal 9" in result.unscored
