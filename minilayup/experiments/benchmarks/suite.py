@@ -28,6 +28,8 @@ from .accuracy import measure_time_to_accuracy
 from .call_cost import METHODS as CALL_METHODS
 from .call_cost import measure_call, measure_in_processes
 from .host_cost import measure_host_cost
+from .loading import RUNS as LOADING_RUNS
+from .loading import measure_loading
 from .memory import measure_gradient_memory
 from .multinode import measure_multinode
 from .operations import METHODS as GPU_METHODS
@@ -174,6 +176,7 @@ BENCHMARKS: dict[str, Callable[[int], BenchmarkResult]] = {
         for library in ("train", "core")
         for workers in (1, 2)
     },
+    **{f"loading-{name}": partial(measure_loading, name) for name in LOADING_RUNS},
     **{f"1gb-{quantity}-{method}": partial(measure_call, method, quantity, "1 GB") for quantity, method in CALLS},
     "accuracy": measure_time_to_accuracy,
     "gradient-memory": measure_gradient_memory,

@@ -41,6 +41,7 @@ def test_every_benchmark_group_is_represented():
     "*slow-4",
     "cost-cpu-sgd",
     "host-cost-train-1",
+    "loading-one",
     "gradient-memory",
     "hogwild-recipe",
     "trace",

@@ -12,6 +12,7 @@ from minilayup.experiments.benchmarks import (
     accuracy,
     call_cost,
     host_cost,
+    loading,
     multinode,
     operations,
     plain_loop,
@@ -30,6 +31,7 @@ def shrink_benchmarks(patch: pytest.MonkeyPatch) -> None:
         call_cost: {"SIZES": dict.fromkeys(call_cost.SIZES, call_cost.Size(256, steps=10))},
         # On a real clock, noise could make the difference between two short runs negative.
         host_cost: {"FEW_STEPS": 2, "STEPS": 2, "time": SimpleNamespace(process_time=squares.__next__)},
+        loading: {"STEPS": 4, "NUM_WORKERS": 1},
         multinode: {"BATCHES": (9, 9)},
         operations: {"models": SimpleNamespace(resnet18=partial(lu.models.mlp, width=8, inputs=64))},
         plain_loop: {"WORKLOADS": workloads},
