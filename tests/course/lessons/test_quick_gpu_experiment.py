@@ -5,8 +5,10 @@ import json
 import os
 
 import pytest
+from torchvision.transforms.functional import to_pil_image
 
 import minilayup as lu
+from minilayup.data import load_fashion_mnist
 from tests.course.lessons.lessons import ROOT
 from tests.course.lessons.lint import lint_cell
 from tests.course.lessons.test_lesson_notebooks import RESOURCE_CHECK, run_cell
@@ -40,7 +42,8 @@ def loss(model, batch):
     return (model(batch["x"])[:, 0] - batch["sum"]).square().mean()
 
 
-train, test, accuracy = Pairs(400), Pairs(100), None
+train = torch.utils.data.DataLoader(Pairs(400), shuffle=True, num_workers=1, collate_fn=lambda items: collate(items))
+test, accuracy, collate = Pairs(100), None, torch.utils.data.default_collate
 """
 
 
@@ -54,11 +57,24 @@ def test_notebook_is_valid_and_passes_lint():
     assert code_ids == ["install", "yours", "settings", "compare", "results", "save"]
 
 
+def write_jpeg_files(folder):
+    for split, (images, labels) in zip(("train", "test"), load_fashion_mnist()):
+        pixels = ((images - images.min()) / (images.max() - images.min()) * 255).byte()
+        for index in range(500 if split == "train" else 100):
+            path = folder / split / str(labels[index].item()) / f"{index}.jpg"
+            path.parent.mkdir(parents=True, exist_ok=True)
+            to_pil_image(pixels[index]).resize((40, 40)).save(path)
+
+
 @pytest.mark.slow
-def test_notebook_runs_with_default_and_custom_model(tmp_path, forked_kernels):
+@pytest.mark.parametrize("has_images", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+def test_notebook_runs_with_default_and_custom_model(has_images, tmp_path, forked_kernels):
     nbclient = pytest.importorskip("nbclient")
     document = nbformat.read(PATH, as_version=4)
     code = {cell.id: cell for cell in document.cells if cell.cell_type == "code"}
+    if has_images:
+        write_jpeg_files(tmp_path / "images")
+        code["yours"].source = code["yours"].source.replace("images = None", "images = 'images'")
     client = nbclient.NotebookClient(document, timeout=120, resources={"metadata": {"path": str(tmp_path)}})
     with client.setup_kernel(env={**os.environ, "MINILAYUP_FAST": "1"}):
         for metric in ("accuracy", "loss"):
