@@ -127,7 +127,9 @@ class Rows:
     def batch(self, indices: Tensor) -> Any:
         """Load the samples at ``indices`` (int64 [B]), in order, as tensors [B, ...] in the structure of the source."""
         if self.is_dataset:
-            [batch] = self._map(Rows._collate, [indices])
+            # As in this process, the random numbers of a loading process then follow from the global RNG.
+            seed = 0 if self._prefetcher is None else int(torch.randint(2**32, (), device="cpu"))
+            [batch] = self._map(Rows._collate, [indices], seed_key=(seed,))
             return batch if self.device is None else to_device(batch, self.device)
 
         if self.device is not None:

@@ -2,15 +2,18 @@
 
 import io
 import pickle
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import torch
+from torch import Tensor
 from torch._utils import ExceptionWrapper
+from torch.multiprocessing.reductions import reduce_storage, reduce_tensor
 from torch.storage import UntypedStorage
 from torch.utils.data._utils.pin_memory import pin_memory
 
+from ..data.samples import to_leaf
 from ..host.code_pickler import CodePickler
 
 # Copying a smaller tensor is faster than sharing it, and does not keep a file descriptor open while the batch lives.
@@ -29,9 +32,16 @@ def encode(value: Any, classes: Sequence[type]) -> bytes:
     return file.getvalue()
 
 
-def decode(message: bytes, classes: Sequence[type], is_pinned: bool = False) -> Any:
-    """Unpickle the result of `encode`. With ``is_pinned``, copy it to pinned memory as a ``DataLoader`` does."""
-    value = _Unpickler(io.BytesIO(message), classes).load()
+def decode(message: bytes, classes: Sequence[type], is_pinned: bool = False, is_copied: bool = False) -> Any:
+    """Unpickle the result of `encode`.
+
+    Args:
+        message: The bytes.
+        classes: The receiver's list of the classes for `encode`.
+        is_pinned: Whether to copy the value to pinned memory, as a ``DataLoader`` does.
+        is_copied: Whether to copy it out of shared memory otherwise. That frees the memory and its file descriptors.
+    """
+    value = _Unpickler(io.BytesIO(message), classes, is_copied and not is_pinned).load()
     return pin_memory(value) if is_pinned else value
 
 
@@ -52,20 +62,53 @@ class _Pickler(CodePickler):
         return self._positions.get(id(obj))
 
     def reducer_override(self, obj: Any) -> Any:
-        if isinstance(obj, UntypedStorage) and obj.device.type == "cpu" and 0 < obj.nbytes() <= SHARE_ABOVE_BYTES:
-            return _to_storage, (bytearray(torch.empty(0, dtype=torch.uint8, device="cpu").set_(obj).numpy().data),)
+        if isinstance(obj, UntypedStorage) and obj.device.type == "cpu" and obj.nbytes():
+            return _reduce_storage(obj)
+        if type(obj) is Tensor and obj.is_cpu and obj.layout == torch.strided and not obj.is_nested:
+            return _reduce_tensor(obj)
         return super().reducer_override(obj)
 
 
 class _Unpickler(pickle.Unpickler):
-    def __init__(self, file: io.BytesIO, classes: Sequence[type]) -> None:
+    def __init__(self, file: io.BytesIO, classes: Sequence[type], is_copied: bool) -> None:
         super().__init__(file)
         self._classes = classes
+        self._is_copied = is_copied
 
     def persistent_load(self, position: int) -> type:
         return self._classes[position]
 
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return (lambda *arguments: found(*arguments).clone()) if found is _open_shared and self._is_copied else found
 
-def _to_storage(data: bytearray) -> UntypedStorage:
+
+def _reduce_tensor(tensor: Tensor) -> tuple[Any, ...]:
+    """Pickle a tensor as torch.multiprocessing does, which would drop its attributes and a lazy conjugation."""
+    values = tensor.resolve_conj().resolve_neg()
+    storage = values.untyped_storage()
+    if storage.nbytes() > max(values.nbytes, SHARE_ABOVE_BYTES) and not storage.is_shared():
+        values = values.clone()  # It may be a small slice of the whole dataset.
+    return *reduce_tensor(to_leaf(values)), vars(tensor) or None, None, None, _set_attributes
+
+
+def _set_attributes(tensor: Tensor, attributes: dict[str, Any]) -> None:
+    vars(tensor).update(attributes)
+
+
+def _reduce_storage(storage: UntypedStorage) -> tuple[Any, ...]:
+    if storage.nbytes() <= SHARE_ABOVE_BYTES:
+        data = torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage)
+        return _open_bytes, (bytearray(data.clone().numpy().data),)
+    if not storage.is_shared():  # Moving it would let a collate_fn that reuses a buffer overwrite earlier batches.
+        storage = UntypedStorage._new_shared(storage.nbytes()).copy_(storage)
+    return _open_shared, reduce_storage(storage)
+
+
+def _open_bytes(data: bytearray) -> UntypedStorage:
     # The clone has PyTorch's usual alignment, on which the rounding of some kernels depends.
     return torch.frombuffer(data, dtype=torch.uint8).clone().untyped_storage()
+
+
+def _open_shared(rebuild: Callable[..., UntypedStorage], arguments: tuple[Any, ...]) -> UntypedStorage:
+    return rebuild(*arguments)

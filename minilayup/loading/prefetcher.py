@@ -24,6 +24,7 @@ class Prefetcher:
     def __init__(self, processes: LoadingProcesses) -> None:
         self.processes = processes
         self._depth = processes.options.num_workers * processes.options.prefetch_factor
+        self._timeout = processes.options.timeout
         self._samplers: Sequence[Stream] = ()
         self._workers = 1
         self._is_forwarded = False
@@ -33,13 +34,14 @@ class Prefetcher:
 
     def map(self, function: Reader, batches: Iterable[list[int]], seed_key: tuple[int, ...]) -> Iterator[Any]:
         """Yield ``function(rows, indices)`` for each batch of indices. ``seed_key`` determines its random numbers."""
+        timeout = self._timeout if function is Rows._collate else 0.0
         futures: deque[Future[Any]] = deque()
         for position, indices in enumerate(batches):
             futures.append(self.processes.submit(Request(function, indices, (*seed_key, position))))
             if len(futures) > self._depth:
-                yield self.processes.get(futures.popleft())
+                yield self.processes.get(futures.popleft(), timeout=timeout)
         while futures:
-            yield self.processes.get(futures.popleft())
+            yield self.processes.get(futures.popleft(), timeout=timeout)
 
     def follow(self, samplers: Sequence[Stream], workers: int, is_forwarded: bool) -> None:
         """Set the samplers for `take`, the number of workers that call it, and whether they are other processes."""
@@ -53,7 +55,7 @@ class Prefetcher:
             for key in islice(batches, self.processes.options.num_workers):
                 self._pending[key] = self._submit(*key)
             for future in self._pending.values():
-                self.processes.wait(future)
+                self.processes.wait(future, timeout=self._timeout)
 
     def take(self, shard: int, position: int, stride: int, check: Callable[[], None]) -> Any:
         """Return a training batch, and start to load those that follow it.
@@ -75,7 +77,7 @@ class Prefetcher:
                 if (shard, upcoming) not in self._pending:
                     self._pending[shard, upcoming] = self._submit(shard, upcoming)
                 self._next[sequence] = upcoming + stride
-        return self.processes.get(future, check)
+        return self.processes.get(future, check, self._timeout)
 
     def clear(self) -> None:
         """Free the batches that were loaded ahead."""

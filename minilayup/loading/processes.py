@@ -14,7 +14,7 @@ from torch._C import _remove_worker_pids
 from torch.utils.data import DataLoader
 
 from ..data.loaders import WorkerOptions
-from ..errors import DataError, ignore_warnings
+from ..errors import DataError, ignore_warnings, warn
 from ..host.children import is_running
 from ..host.spawning import START_LOCK, get_context, hide_main_module
 from ..runtime.gpu.streams import select_device
@@ -22,6 +22,7 @@ from .messages import decode, unwrap
 from .responder import Request, Responder
 
 POLL_SECONDS = 0.1
+STUCK_SECONDS = 60.0
 EXIT_TIMEOUT = 2.0  # Seconds that the processes get to finish their batches before they are killed.
 
 
@@ -37,7 +38,7 @@ class LoadingProcesses:
         options: The loader's options, with the number of processes and their start method.
         seed: The seed from which ``get_worker_info().seed`` derives.
         pinned_for: The GPU for which to copy the batches to pinned memory, or None.
-        is_saved: As in `Responder`.
+        ignores_sigterm: As in `Responder`.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class LoadingProcesses:
         options: WorkerOptions,
         seed: int,
         pinned_for: torch.device | None,
-        is_saved: bool,
+        ignores_sigterm: bool,
     ) -> None:
         assert options.start_method is not None
         self.classes = classes
@@ -57,29 +58,30 @@ class LoadingProcesses:
         self._futures: dict[int, Future[Any]] = {}
         self._encoded: set[Future[Any]] = set()  # The futures whose answers another process will decode.
         self._failure = ""
+        self._may_be_stuck = options.start_method == "fork"
 
         context = get_context(options.start_method)
         self._queues = [context.Queue() for _ in range(options.num_workers)]
         # The user's own loader has already warned if it has more workers than the machine has cores.
         with hide_main_module(options.start_method != "fork"), ignore_warnings("This DataLoader|This process"):
             loader = DataLoader(
-                Responder(contents, self._queues, is_saved),
+                Responder(contents, self._queues, ignores_sigterm),
                 batch_size=None,
                 collate_fn=tuple,
                 num_workers=options.num_workers,
                 prefetch_factor=options.prefetch_factor,
                 multiprocessing_context=context,
-                generator=torch.Generator().manual_seed(seed),
+                generator=torch.Generator().manual_seed(seed % 2**63),
                 in_order=False,
             )
             answers: Any = iter(loader)
+            # With this end open, reading the half-written answer of a killed process would never end.
+            answers._worker_result_queue._writer.close()
         self._processes: list[multiprocessing.Process] = list(answers._workers)
         self._loader_queues = list(answers._index_queues)
         # PyTorch would raise in the main thread as soon as a process dies, even while that writes a checkpoint.
         _remove_worker_pids(id(answers))
         answers._worker_pids_set = False
-        # With this end open, reading the half-written answer of a killed process would never end.
-        answers._worker_result_queue._writer.close()
 
         self._receiver = threading.Thread(target=self._receive, args=[answers], name="minilayup-loading", daemon=True)
         self._receiver.start()
@@ -97,18 +99,19 @@ class LoadingProcesses:
         self._queues[number % len(self._queues)].put((number, request))
         return future
 
-    def get(self, future: Future[Any], check: Callable[[], object] = bool) -> Any:
+    def get(self, future: Future[Any], check: Callable[[], object] = bool, timeout: float = 0.0) -> Any:
         """`wait` for the answer to a request and return it, or raise the dataset's exception."""
-        self.wait(future, check)
+        self.wait(future, check, timeout)
         self._encoded.discard(future)
         return unwrap(future.result())
 
-    def wait(self, future: Future[Any], check: Callable[[], object] = bool) -> None:
+    def wait(self, future: Future[Any], check: Callable[[], object] = bool, timeout: float = 0.0) -> None:
         """Wait until a request is answered.
 
         Args:
             future: The result of `submit`.
             check: Function that is called while waiting, and may raise to give up.
+            timeout: The loader's ``timeout`` if the request is for one of its batches, or else 0.
 
         Raises:
             DataError: If a process has died, or the loader's ``timeout`` has passed.
@@ -118,8 +121,16 @@ class LoadingProcesses:
             check()
             if failure := self._describe_exit() or self._failure:
                 raise DataError(failure)
-            if 0 < self.options.timeout < time.monotonic() - start:
-                raise DataError(f"No batch was loaded within the DataLoader's timeout={self.options.timeout:g}.")
+            waited = time.monotonic() - start
+            if 0 < timeout < waited:
+                raise DataError(f"No batch was loaded within the DataLoader's timeout={timeout:g}.")
+            if self._may_be_stuck and waited > STUCK_SECONDS:
+                self._may_be_stuck = False
+                warn(
+                    f"A loading process has not answered for {STUCK_SECONDS:g} s. If the dataset uses threads that "
+                    "started before the run, they do not exist in a forked process. Pass the DataLoader "
+                    "multiprocessing_context='spawn' in that case."
+                )
 
     def _receive(self, answers: Any) -> None:
         """Decode the answers in the background, so that a training thread finds its batch ready."""
@@ -129,8 +140,10 @@ class LoadingProcesses:
                 select_device(self._pinned_for)
             for number, message in answers:
                 future = self._futures.pop(number)
-                is_pinned = self._pinned_for is not None
-                future.set_result(message if future in self._encoded else decode(message, self.classes, is_pinned))
+                if future not in self._encoded:
+                    message = decode(message, self.classes, is_pinned=self._pinned_for is not None, is_copied=True)
+                future.set_result(message)
+                del future, message  # The batch must not outlive its use while this thread waits.
         except Exception as error:  # Only text is kept, because the traceback would keep the queues alive.
             self._failure = f"A batch could not be received from a loading process ({type(error).__name__}: {error})."
 

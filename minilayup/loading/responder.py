@@ -3,7 +3,6 @@
 import copy
 import gc
 import os
-import random
 import signal
 import stat
 import sys
@@ -14,8 +13,6 @@ from multiprocessing.queues import Queue
 from typing import Any, NamedTuple
 lazy import fcntl  # Available only on Linux and macOS.
 
-import numpy as np
-import torch
 from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset, get_worker_info
 
@@ -23,6 +20,7 @@ from ..data.samples import Reader, Rows
 from ..host.children import wait_for_parent_exit
 from ..host.shared_payload import SharedPayload
 from .messages import encode
+from .seeding import Generator, Seeder
 
 OPEN_FILES = "/proc/self/fd"
 SWITCH_SECONDS = 2e-4  # Another thread hands over shared memory, and needs the GIL several times for each tensor.
@@ -42,6 +40,14 @@ class Request(NamedTuple):
     seed_key: tuple[int, ...] | None = None
 
 
+class Contents(NamedTuple):
+    """What a loading process receives: the dataset, the classes for `encode` and the generators for `Seeder`."""
+
+    rows: Rows
+    classes: list[type]
+    generators: list[Generator]
+
+
 @dataclass
 class Responder(IterableDataset[tuple[int, bytes]]):
     """The dataset of the ``DataLoader`` that runs the loading processes. It yields the answers to their requests.
@@ -49,22 +55,20 @@ class Responder(IterableDataset[tuple[int, bytes]]):
     A map-style dataset would not do, because a ``DataLoader`` decides itself when it asks for the next indices.
 
     Attributes:
-        contents: The `Rows` and the classes for `encode`. They arrive in a `SharedPayload` unless the process forks.
+        contents: The `Contents`, which arrive in a `SharedPayload` unless the process forks.
         queues: One queue of numbered requests per process. None ends a process.
-        is_saved: Whether the run writes a checkpoint after SIGTERM, for which the workers must finish their batches.
+        ignores_sigterm: Whether the run continues after SIGTERM, which SLURM sends to every process of a job.
     """
 
     contents: Any
     queues: Sequence[Queue[tuple[int, Request] | None]]
-    is_saved: bool
+    ignores_sigterm: bool
 
     def __iter__(self) -> Iterator[tuple[int, bytes]]:
         sys.setswitchinterval(SWITCH_SECONDS)
         gc.freeze()  # A forked process must not free its parent's garbage, which may hold GPU memory.
         threading.Thread(target=_exit_with_parent, daemon=True).start()
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
-        if self.is_saved:
-            signal.signal(signal.SIGTERM, signal.SIG_IGN)  # SLURM signals every process of a job.
+        _leave_signals_to_the_parent(self.ignores_sigterm)
 
         info = get_worker_info()
         assert info is not None
@@ -73,21 +77,22 @@ class Responder(IterableDataset[tuple[int, bytes]]):
         for number, request in iter(self.queues[info.id].get, None):
             try:
                 if rows is None:
-                    rows, classes = self._open()
+                    rows, classes, generators = self._open()
+                    seed = Seeder(generators)
                 if request.seed_key is not None:
-                    _seed(request.seed_key)
+                    seed(request.seed_key)
                 answer = encode(request.function(rows, request.indices), classes)
             except Exception:
                 answer = encode(ExceptionWrapper(where=f"in loading process {info.id}"), classes)
             yield number, answer
 
-    def _open(self) -> tuple[Rows, list[type]]:
+    def _open(self) -> Contents:
         contents, self.contents = self.contents, None
         if isinstance(contents, SharedPayload):
             return contents.open()  # type: ignore[no-any-return]
         _reopen_files()
-        rows, classes = contents
-        return copy.copy(rows), classes  # The copy has a new lock. Another thread of the parent may have held it.
+        rows, classes, generators = contents
+        return Contents(copy.copy(rows), classes, generators)  # The copy has a new lock, which no thread holds.
 
 
 def confirm_start(rows: Rows, indices: list[int]) -> None:
@@ -105,12 +110,15 @@ def initialize(rows: Rows, indices: list[int]) -> None:
         options.worker_init_fn(info.id)
 
 
-def _seed(key: tuple[int, ...]) -> None:
-    """Seed the global RNGs. The three libraries share an algorithm, so equal seeds would give related numbers."""
-    torch_seed, python_seed, numpy_seed = np.random.SeedSequence(key[0], spawn_key=key[1:]).generate_state(3).tolist()
-    torch.default_generator.manual_seed(torch_seed)
-    random.seed(python_seed)
-    np.random.seed(numpy_seed)
+def _leave_signals_to_the_parent(ignores_sigterm: bool) -> None:
+    """Ignore Ctrl-C, and the signals whose handlers a forked process has inherited. One may save a checkpoint."""
+    signal.set_wakeup_fd(-1)
+    for number in signal.valid_signals():
+        if callable(signal.getsignal(number)) and number != signal.SIGTERM:  # PyTorch has replaced that handler.
+            signal.signal(number, lambda *_: None)  # Unlike SIG_IGN, this does not apply to the dataset's subprocesses.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    if ignores_sigterm:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
 
 def _reopen_files() -> None:

@@ -2,9 +2,11 @@
 
 import multiprocessing
 import os
+import random
 import socket
 import sys
 import types
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import numpy as np
@@ -15,7 +17,8 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate, get_worker_info
 
 import minilayup as lu
-from minilayup.loading import responder
+from minilayup.loading import responder, start
+from minilayup.loading.inspector import Inspector
 from minilayup.loading.start import load_in_processes
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -161,7 +164,7 @@ def test_dataset_that_cannot_be_passed_on_is_read_by_the_caller():
     dataset = Connected()
     dataset[0]
     with dataset.connection:
-        with pytest.warns(UserWarning, match="num_workers has no effect.*socket"):
+        with pytest.warns(UserWarning, match="have no effect.*socket"):
             check_equals_tensors(train(dataset))
         check_equals_tensors(train(dataset, multiprocessing_context="fork"))
 
@@ -200,6 +203,90 @@ def test_dataset_with_its_own_generator_is_reproducible_on_the_virtual_clock():
 
     first, second = (train(OwnGenerator(), lu.LayUp(3), engine="virtual", worker_init_fn=seed_generator) for _ in "12")
     assert torch.equal(first.model.weight, second.model.weight)
+
+
+class ManyGenerators(Pairs):
+    def __init__(self):
+        self.image, self.mask, self.other = (np.random.default_rng(seed) for seed in (0, 0, 1))
+        self.legacy = np.random.RandomState()
+        self.python = random.Random()
+        self.torch = torch.Generator()
+
+    def __getitem__(self, index):
+        draws = [each.random() for each in (self.image, self.mask, self.other, self.legacy, self.python)]
+        return torch.tensor([*draws, torch.rand((), generator=self.torch)])
+
+
+@pytest.mark.parametrize("context", [None, slow_case("forkserver")])
+def test_generators_that_a_dataset_holds_are_seeded_for_each_batch(context):
+    def draw(num_workers):
+        loader = DataLoader(ManyGenerators(), num_workers=num_workers, multiprocessing_context=context)
+        with load_in_processes(lu.data.Rows(loader), seed=0) as rows:
+            return torch.cat(list(rows._batches(torch.arange(6).split(1))))
+
+    draws = draw(2)
+    assert torch.equal(draws[:, 0], draws[:, 1])
+    assert len(draws[:, 1:].unique()) == draws[:, 1:].numel()
+    assert torch.equal(draws, draw(1))
+
+
+def test_subclass_of_task_gets_new_random_numbers_in_each_batch():
+    draws = []
+
+    class Direct(lu.Task):
+        def batch(self, rows, device, seed, index):
+            draws.append(self.train.batch_on(rows, device)[0, 0].item())
+            return X[rows], Y[rows]
+
+    task = Direct(MODEL, DataLoader(ManyGenerators(), 4, num_workers=1), (X, Y), loss)
+    lu.train(task, lu.SGD(), epochs=1, progress=False)
+    assert len(set(draws[-12:])) == 12
+
+
+def test_batches_arrive_intact_and_hold_no_shared_memory():
+    buffer = torch.zeros(2**16)
+    whole = torch.arange(2.0**20)
+
+    def collate(indices):
+        tagged = torch.tensor(1j).conj()
+        tagged.source = "camera"
+        return buffer.fill_(indices[0]), whole[indices[0] :][:2], tagged, torch.tensor(indices, dtype=torch.uint16)
+
+    rows = lu.data.Rows(DataLoader(range(4), num_workers=1, collate_fn=collate))
+    with load_in_processes(rows, seed=2**70) as rows:
+        batches = list(rows._batches(torch.arange(4).split(1)))
+    for index, (reused, part, tagged, tokens) in enumerate(batches):
+        assert (tokens.tolist(), tokens.dtype) == ([index], torch.uint16)
+        assert reused.unique().tolist() == [index]
+        assert not reused.is_shared()
+        assert (part.tolist(), part.untyped_storage().nbytes()) == ([index, index + 1], 8)
+        assert (tagged.item(), tagged.source) == (-1j, "camera")
+
+
+def test_callback_that_changes_the_dataset_gets_a_warning(recwarn):
+    dataset = Pairs()
+    dataset.level = 0
+    task = lu.Task(MODEL, DataLoader(dataset, 4, num_workers=1), (X, Y), loss)
+    lu.train(task, lu.SGD(), epochs=1, on_evaluation=lambda point, model: dataset[0], progress=False)
+    assert not recwarn
+    lu.train(task, lu.SGD(), epochs=1, on_evaluation=lambda point, _: vars(dataset).update(level=point), progress=False)
+    assert ["has changed a dataset" in str(warning.message) for warning in recwarn] == [True]
+
+
+@linux_only
+def test_processes_do_not_fork_while_another_thread_trains():
+    choices = []
+
+    def choose(point, model):
+        with load_in_processes(rows, seed=0):
+            choices.append(start._choose_start_method(Inspector(rows)))
+
+    rows = lu.data.Rows(Pairs())
+    task = lu.Task(MODEL, (X, Y), (X, Y), loss)
+    with ThreadPoolExecutor(1) as pool:
+        for callback in (choose, lambda *arguments: pool.submit(choose, *arguments).result()):
+            lu.train(task, lu.SGD(), samples=4, batch_size=4, on_evaluation=callback, progress=False)
+    assert choices == ["fork", "fork", "spawn", "spawn"]
 
 
 def test_subclass_of_task_still_loads_its_own_batches():

@@ -6,8 +6,9 @@ import signal
 import time
 
 import pytest
+import torch
 from forked import Forked
-from loading_cases import SAMPLES, Noisy, list_resources, make_task, read_log, train
+from loading_cases import FAULT_SAMPLE, SAMPLES, Noisy, list_resources, make_task, read_log, train
 from torch.utils.data import DataLoader
 
 import minilayup as lu
@@ -85,6 +86,36 @@ def test_signal_to_all_processes_saves_a_checkpoint_that_loses_no_batch(engine, 
 
     check(train(engine, "SyncSGD", {"log": log}, **{**options, "epochs": 21}))
     assert list_indices(read_log(log)) == sorted([*range(SAMPLES)] * 21)
+
+
+def train_with_own_handlers(log):
+    os.setpgid(0, 0)
+    for number in (signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(number, lambda number, frame: os.write(1, f"{number} in {os.getpid()}\n".encode()))
+
+    def send_signals(point, model):
+        if not point.samples:
+            os.killpg(0, signal.SIGUSR1)
+            os.killpg(0, signal.SIGTERM)
+
+    assert lu.train(make_task(log), lu.SGD(), epochs=1, on_evaluation=send_signals, progress=False).samples == SAMPLES
+
+
+@pytest.mark.slow
+def test_programs_own_signal_handlers_run_only_in_its_own_process(log):
+    process = Forked(__name__, [log], {}, entry="train_with_own_handlers")
+    stdout, stderr = process.communicate(120)
+    process.wait()
+    assert process.returncode == 0, stderr
+    assert stdout.splitlines() == [f"{number} in {process.pid}" for number in (signal.SIGUSR1, signal.SIGTERM)]
+
+
+def test_long_wait_for_a_forked_process_names_the_likely_cause(log, monkeypatch):
+    monkeypatch.setattr(processes, "EXIT_TIMEOUT", 0.2)
+    with start.load_in_processes(make_task(log, fault="hang", multiprocessing_context="fork").train, seed=0) as rows:
+        monkeypatch.setattr(processes, "STUCK_SECONDS", 0.0)
+        with pytest.raises(UserWarning, match="multiprocessing_context='spawn'"):
+            rows.batch(torch.tensor([FAULT_SAMPLE]))
 
 
 def train_until_killed(log):

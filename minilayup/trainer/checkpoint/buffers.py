@@ -19,7 +19,7 @@ def save_local_state(run: Run, rng_states: dict[str, Any]) -> dict[str, Any]:
         "workers": [random_state(run.random(worker)) for worker in range(run.workers)],
         "streams": rng_states,
         "trace": run.trace.save(),
-        "loading_seconds": list(run.loading_seconds),
+        **({"loading_seconds": list(run.loading_seconds)} if any(run.loading_seconds) else {}),
     }
 
 

@@ -3,10 +3,15 @@
 import copy
 import itertools
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
+from typing import Any
 
+from ...data.samples import Rows
+from ...errors import warn
+from ...loading.inspector import Inspector
 from ...loading.prefetcher import Prefetcher
 from ...loading.start import load_in_processes
 from ...runtime.gpu.streams import is_gpu
@@ -42,7 +47,28 @@ def start_loading(plan: Plan, engine: str, is_saved: bool) -> Iterator[Plan]:
         if isinstance(prefetcher := task.train._prefetcher, Prefetcher):
             samplers = task.streams(workers, plan.batch_size, plan.seed, plan.shuffle)
             prefetcher.follow(samplers, 1 if is_rank else workers, is_forwarded=has_processes)
-        yield replace(plan, task=task)
+        on_evaluation = plan.on_evaluation
+        copied = [rows for rows in (task.train, task.test) if rows._prefetcher is not None]
+        if on_evaluation is not None and copied:
+            on_evaluation = partial(_call_and_check, on_evaluation, copied)
+        yield replace(plan, task=task, on_evaluation=on_evaluation)
+
+
+def _call_and_check(callback: Callable[..., object], datasets: list[Rows], *arguments: Any) -> object:
+    """Call a user's callback, and warn once if it changes one of the datasets that other processes have copied."""
+
+    def hash_datasets() -> list[bytes]:
+        return [Inspector(rows).digest for rows in datasets]
+
+    before = hash_datasets()
+    outcome = callback(*arguments)
+    if hash_datasets() != before:
+        datasets.clear()
+        warn(
+            "on_evaluation has changed a dataset, which has no effect, because the DataLoader's processes keep their "
+            "own copies. Store the value in a tensor after calling share_memory_() on it, or pass num_workers=0."
+        )
+    return outcome
 
 
 def load_first_batches(run: Run) -> None:

@@ -31,6 +31,7 @@ from ...runtime.gpu.streams import is_gpu, release_gpu_memory
 from ...runtime.method import Method
 from ...runtime.run import Run
 from ...runtime.scheduling.clocks import RealClock
+from ...task import Task
 from ...weights.copying import alias_on, copy_model
 from ...weights.memory import SharedMemory
 from ...weights.snapshot import Snapshot, average_into
@@ -177,7 +178,9 @@ def _make_worker_plan(plan: Plan, on_gpu: bool) -> Plan:
     train = plan.task.train
     if isinstance(prefetcher := train._prefetcher, Prefetcher):  # Workers get their batches from this process.
         train = Rows(train)
-        train.source = train.collate_fn = train._worker_options = None
+        train._worker_options = None
+        if type(plan.task) is Task and is_builtin(plan.method):  # Other code may read the dataset itself.
+            train.source = train.collate_fn = None
         train._prefetcher = RemotePrefetcher(
             prefetcher.processes.classes, on_gpu and prefetcher.processes.options.pin_memory
         )

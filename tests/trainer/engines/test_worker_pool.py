@@ -86,7 +86,7 @@ def test_killed_worker_is_blamed_even_if_a_peer_error_arrives_first(tmp_path):
     def mark_lost(rank, reason):
         raise WorkerLost(f"Worker {rank} {reason}")
 
-    run = SimpleNamespace(synchronous=True)
+    run = SimpleNamespace(synchronous=True, task=fault_task.task())
     pool = WorkerPool(run, folder=tmp_path, patience=60, imports_main=False)
     pool.active = {0, 1}
     pool._mark_lost = mark_lost
