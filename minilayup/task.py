@@ -127,6 +127,7 @@ class Task:
         """
         if self.train._prefetcher is not None:
             [loaded] = self.train._map(Rows._collate, [rows], seed_key=(seed, index))
+            loaded = map_tensors(Tensor.clone, loaded)  # A result may keep a trial batch, but no shared memory.
             return self._finish_batch(loaded, torch.device(device), seed, index)
         batch = self.train.batch_on(rows, torch.device(device))
         return batch if self.augment is None else self.augment(batch, seed, index)

@@ -2,7 +2,7 @@
 
 import io
 import pickle
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
@@ -32,16 +32,9 @@ def encode(value: Any, classes: Sequence[type]) -> bytes:
     return file.getvalue()
 
 
-def decode(message: bytes, classes: Sequence[type], is_pinned: bool = False, is_copied: bool = False) -> Any:
-    """Unpickle the result of `encode`.
-
-    Args:
-        message: The bytes.
-        classes: The receiver's list of the classes for `encode`.
-        is_pinned: Whether to copy the value to pinned memory, as a ``DataLoader`` does.
-        is_copied: Whether to copy it out of shared memory otherwise. That frees the memory and its file descriptors.
-    """
-    value = _Unpickler(io.BytesIO(message), classes, is_copied and not is_pinned).load()
+def decode(message: bytes, classes: Sequence[type], is_pinned: bool = False) -> Any:
+    """Unpickle the result of `encode`. With ``is_pinned``, copy it to pinned memory as a ``DataLoader`` does."""
+    value = _Unpickler(io.BytesIO(message), classes).load()
     return pin_memory(value) if is_pinned else value
 
 
@@ -70,17 +63,12 @@ class _Pickler(CodePickler):
 
 
 class _Unpickler(pickle.Unpickler):
-    def __init__(self, file: io.BytesIO, classes: Sequence[type], is_copied: bool) -> None:
+    def __init__(self, file: io.BytesIO, classes: Sequence[type]) -> None:
         super().__init__(file)
         self._classes = classes
-        self._is_copied = is_copied
 
     def persistent_load(self, position: int) -> type:
         return self._classes[position]
-
-    def find_class(self, module: str, name: str) -> Any:
-        found = super().find_class(module, name)
-        return (lambda *arguments: found(*arguments).clone()) if found is _open_shared and self._is_copied else found
 
 
 def _reduce_tensor(tensor: Tensor) -> tuple[Any, ...]:
@@ -102,13 +90,9 @@ def _reduce_storage(storage: UntypedStorage) -> tuple[Any, ...]:
         return _open_bytes, (bytearray(data.clone().numpy().data),)
     if not storage.is_shared():  # Moving it would let a collate_fn that reuses a buffer overwrite earlier batches.
         storage = UntypedStorage._new_shared(storage.nbytes()).copy_(storage)
-    return _open_shared, reduce_storage(storage)
+    return tuple(reduce_storage(storage))
 
 
 def _open_bytes(data: bytearray) -> UntypedStorage:
     # The clone has PyTorch's usual alignment, on which the rounding of some kernels depends.
     return torch.frombuffer(data, dtype=torch.uint8).clone().untyped_storage()
-
-
-def _open_shared(rebuild: Callable[..., UntypedStorage], arguments: tuple[Any, ...]) -> UntypedStorage:
-    return rebuild(*arguments)

@@ -141,7 +141,7 @@ class LoadingProcesses:
             for number, message in answers:
                 future = self._futures.pop(number)
                 if future not in self._encoded:
-                    message = decode(message, self.classes, is_pinned=self._pinned_for is not None, is_copied=True)
+                    message = decode(message, self.classes, is_pinned=self._pinned_for is not None)
                 future.set_result(message)
                 del future, message  # The batch must not outlive its use while this thread waits.
         except Exception as error:  # Only text is kept, because the traceback would keep the queues alive.

@@ -8,6 +8,7 @@ With any other start method, the processes receive a copy of the dataset and of 
 never import the script, so it needs no ``__main__`` guard.
 """
 
+import gc
 import multiprocessing
 import signal
 import sys
@@ -69,6 +70,7 @@ def load_in_processes(
                 "processes can share them."
             )
         else:
+            cleanup.callback(gc.collect)  # A run's reference cycles keep its last batches in shared memory.
             cleanup.enter_context(closing(processes))
             for future in [processes.submit(Request(initialize, [])) for _ in range(options.num_workers)]:
                 processes.get(future)

@@ -30,6 +30,7 @@ def get_traceback(reports):
     return "".join(report.get("traceback", "") for report in reports)
 
 
+@pytest.mark.ci_cases("virtual", "threads", "processes")
 @pytest.mark.parametrize("engine", ENGINES)
 def test_error_in_the_dataset_arrives_with_its_traceback(engine, log):
     text = get_traceback(train(engine, "SyncSGD", {"log": log, "fault": "exception"}))
@@ -42,6 +43,7 @@ def test_error_in_a_batch_that_is_only_loaded_ahead_is_not_raised(log):
     assert check(train("virtual", "SGD", {"log": log, "fault": "exception"}, **options))["samples"] == 40
 
 
+@pytest.mark.ci_cases("virtual", "threads", "processes")
 @pytest.mark.parametrize("engine", ENGINES)
 def test_killed_loading_process_is_an_error(engine, log):
     text = get_traceback(train(engine, "SyncSGD", {"log": log, "fault": "kill"}, shuffle=False))
@@ -66,7 +68,7 @@ def test_error_in_the_worker_init_fn_is_raised(log):
     assert "in fail" in text
 
 
-@pytest.mark.ci_cases("threads", "processes")
+@pytest.mark.ci_cases("threads")
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["virtual", "threads", "processes", "torchrun"])
 def test_ctrl_c_ends_a_run_that_waits_for_a_hung_dataset(engine, log):
@@ -165,6 +167,21 @@ def test_batches_in_memory_do_not_grow_with_the_run(engine, method, skew, log, m
     lu.train(task, method, epochs=9, engine=engine, slow={0: 3.0}, evaluate_every=10_000, progress=False)
     assert len(held) == 9 * 16
     assert 6 <= max(held) <= 6 + method.workers  # A thread may have taken an index and not yet its batch.
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/self/maps"), reason="Only Linux lists the mappings.")
+@pytest.mark.parametrize("engine, method", [("virtual", lu.LayUp(2)), ("threads", lu.PDASGD(1, 1))], ids=str)
+def test_result_holds_no_batch_in_shared_memory(engine, method, log):
+    def list_mappings():
+        with open("/proc/self/maps") as file:
+            return {line for line in file if "/torch_" in line and "/dev/shm" in line}
+
+    during = set()
+    before = list_mappings()
+    options = {"epochs": 1, "engine": engine, "on_evaluation": lambda *_: during.update(list_mappings())}
+    result = lu.train(make_task(log, padding=2**13), method, progress=False, **options)
+    assert list_mappings() <= before < before | during
+    assert result.samples == SAMPLES
 
 
 def test_killed_test_loader_keeps_the_trained_model(log):
