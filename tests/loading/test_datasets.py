@@ -69,6 +69,9 @@ def test_classes_and_lambdas_that_cannot_be_imported(context, engine):
         x: torch.Tensor
         y: torch.Tensor
 
+        def describe(self):
+            return self.x.shape
+
     class Local(Dataset):
         def __init__(self):
             self.x = X / 2
@@ -86,9 +89,11 @@ def test_classes_and_lambdas_that_cannot_be_imported(context, engine):
         return loss(model, batch)
 
     dataset = Local()
+    method = Batch.describe
     options = {"multiprocessing_context": context, "collate_fn": lambda items: Batch(*default_collate(items))}
     check_equals_tensors(train(dataset, None, check_class, engine, num_workers=1, **options))
     assert not dataset.x.is_shared()
+    assert Batch.describe is method  # A copy would keep the global variables of the loading process.
 
 
 @pytest.mark.parametrize("context, is_forked", [("fork", True), slow_case("forkserver", False)])

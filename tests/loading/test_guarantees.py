@@ -8,6 +8,8 @@ from loading_cases import BATCH_SIZE, SAMPLES, make_task, read_log, train
 
 import minilayup as lu
 from minilayup.data import Stream
+from minilayup.loading.prefetcher import Prefetcher
+from minilayup.loading.start import load_in_processes
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
@@ -128,3 +130,28 @@ def test_one_worker_equals_a_plain_loop_over_the_same_batches(log):
 def test_each_worker_process_gets_at_least_one_loading_process(log):
     check(train("processes", "LayUp", {"log": log, "num_workers": 1, "padding": 2**13}))
     assert len({pid for batch in read_log(log) for pid in batch["loader"]}) == 2
+
+
+def test_batches_taken_out_of_order_are_not_loaded_again(log):
+    with load_in_processes(make_task(log).train, seed=0) as rows:
+        prefetcher = rows._prefetcher
+        prefetcher.follow([Stream(SAMPLES, BATCH_SIZE, seed=0)], workers=2, is_forwarded=False)
+        for position in (1, 0, 3, 2):
+            prefetcher.take(0, position, 1, check=bool)
+        assert sorted(prefetcher._pending) == [(0, 4), (0, 5), (0, 6), (0, 7)]
+
+
+@pytest.mark.parametrize("skew", [0.0, 1.0])
+def test_first_batches_are_ready_when_a_resumed_run_starts(skew, log, tmp_path, monkeypatch):
+    were_ready = []
+    take = Prefetcher.take
+
+    def record(self, shard, position, *arguments):
+        were_ready.append((shard, position) in self._pending and self._pending[shard, position].done())
+        return take(self, shard, position, *arguments)
+
+    task = make_task(log, skew=skew)
+    lu.train(task, lu.SyncSGD(2), samples=16, engine="virtual", save=tmp_path / "run.pt", progress=False)
+    monkeypatch.setattr(Prefetcher, "take", record)
+    lu.resume(tmp_path / "run.pt", task=task, samples=24, progress=False)
+    assert were_ready == [True, True]
