@@ -182,6 +182,8 @@ class LoadingProcesses:
             for queue in (*self._queues, *self._loader_queues):
                 if queue._thread is not None and not self._receiver.is_alive():  # It holds the queue's semaphores.
                     queue._thread.join(EXIT_TIMEOUT)
+            for queue in self._queues:
+                vars(queue).clear()  # The traceback of a Ctrl-C in `submit` would keep its semaphores.
             self._failure = "The run has ended, and with it its loading processes."
             self._processes = []
             self._queues = self._loader_queues = []

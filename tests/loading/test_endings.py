@@ -26,7 +26,8 @@ def log(tmp_path):
 
 
 def get_traceback(reports):
-    assert all(report.get("leaks", []) == [] for report in reports)
+    for report in reports:
+        assert report.get("leaks", []) == [], report
     return "".join(report.get("traceback", "") for report in reports)
 
 
