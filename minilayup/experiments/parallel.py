@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from ..host.children import wait_for_parent_exit
+from ..host.children import exit_with_parent
 from ..host.limits import cores
 from ..host.shared_payload import PayloadPickler, PayloadUnpickler
 from ..host.spawning import get_context, hide_main_module
@@ -100,9 +100,3 @@ def init_process(free_cores: Any) -> None:
     if hasattr(os, "sched_setaffinity"):
         os.sched_setaffinity(0, {free_cores.get()})
     Thread(target=exit_with_parent, daemon=True).start()
-
-
-def exit_with_parent() -> None:
-    """Wait for the parent process to end, then exit this process so that it does not keep running as an orphan."""
-    wait_for_parent_exit()
-    os._exit(1)

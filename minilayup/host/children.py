@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing import parent_process
+from typing import NoReturn
 
 CLEANUP_SCRIPT = """
 import os, signal, sys
@@ -36,6 +37,17 @@ def wait_for_parent_exit() -> None:
     parent = parent_process()
     assert parent is not None
     parent.join()
+
+
+def exit_with_parent() -> NoReturn:
+    """Wait until the parent has died or freed this process, then exit, so that no orphan keeps running."""
+    wait_for_parent_exit()
+    os._exit(1)
+
+
+def describe_exit(code: int | None) -> str:
+    """Describe the unexpected end of a process, given its ``exitcode``."""
+    return f"was killed by signal {-code}" if code and code < 0 else f"exited unexpectedly (exit code {code})"
 
 
 def signal_group(leader: int, number: int) -> None:

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from ..data.loaders import WorkerOptions
 from ..errors import DataError, ignore_warnings, warn
-from ..host.children import is_running
+from ..host.children import describe_exit, is_running
 from ..host.spawning import START_LOCK, get_context, hide_main_module
 from ..runtime.gpu.streams import select_device
 from .messages import decode, unwrap
@@ -29,7 +29,7 @@ EXIT_TIMEOUT = 2.0  # Seconds that the processes get to finish their batches bef
 class LoadingProcesses:
     """The workers of a ``DataLoader``, which load the batches that any thread requests.
 
-    Requests go to the processes in turn, as in a plain loop. A dataset with a random generator of its own is therefore
+    Requests go to the processes in turn, as in a plain loop. A generator that ``worker_init_fn`` creates is therefore
     as reproducible as the order of the requests.
 
     Args:
@@ -154,10 +154,9 @@ class LoadingProcesses:
             with START_LOCK:  # If the fork server has died, a running process has an exit code too.
                 code = process.exitcode
             if code is not None and not is_running(process.pid):
-                reason = f"was killed by signal {-code}" if code < 0 else f"exited unexpectedly (exit code {code})"
                 return (
-                    f"A loading process (process {process.pid}) {reason}. If memory ran out, lower the DataLoader's "
-                    "num_workers or prefetch_factor. To debug the dataset, pass num_workers=0."
+                    f"A loading process (process {process.pid}) {describe_exit(code)}. If memory ran out, lower the "
+                    "DataLoader's num_workers or prefetch_factor. To debug the dataset, pass num_workers=0."
                 )
         return ""
 

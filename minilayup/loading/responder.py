@@ -17,7 +17,7 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset, get_worker_info
 
 from ..data.samples import Reader, Rows
-from ..host.children import wait_for_parent_exit
+from ..host.children import exit_with_parent
 from ..host.shared_payload import SharedPayload
 from .messages import encode
 from .seeding import Generator, Seeder
@@ -41,7 +41,7 @@ class Request(NamedTuple):
 
 
 class Contents(NamedTuple):
-    """What a loading process receives: the dataset, the classes for `encode` and the generators for `Seeder`."""
+    """The inputs of a loading process: the dataset, the classes for `encode` and the generators for `Seeder`."""
 
     rows: Rows
     classes: list[type]
@@ -67,7 +67,7 @@ class Responder(IterableDataset[tuple[int, bytes]]):
     def __iter__(self) -> Iterator[tuple[int, bytes]]:
         sys.setswitchinterval(SWITCH_SECONDS)
         gc.freeze()  # A forked process must not free its parent's garbage, which may hold GPU memory.
-        threading.Thread(target=_exit_with_parent, daemon=True).start()
+        threading.Thread(target=exit_with_parent, daemon=True).start()
         _leave_signals_to_the_parent(self.ignores_sigterm)
 
         info = get_worker_info()
@@ -137,8 +137,3 @@ def _reopen_files() -> None:
             os.lseek(own, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
             os.dup2(own, descriptor, inheritable=os.get_inheritable(descriptor))
             os.close(own)
-
-
-def _exit_with_parent() -> None:
-    wait_for_parent_exit()
-    os._exit(1)

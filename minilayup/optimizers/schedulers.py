@@ -68,7 +68,7 @@ class Timeline:
             return self._latest
 
     def copy(self) -> Timeline:
-        """Return a timeline that computes every step anew."""
+        """Return an equal timeline that has not computed any step yet."""
         return Timeline(self._initial, self._total_steps)
 
     def has_same_steps(self, other: Timeline) -> bool:

@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.distributed import FileStore, Store  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 
-from ...host.children import wait_for_parent_exit
+from ...host.children import exit_with_parent
 from ...host.packing import pack, unpack
 from ...host.process_state import get_library_rng_states, reset_start_method, seeded, set_library_rng_states
 from ...host.shared_payload import SharedPayload, verify_blocks
@@ -131,7 +131,7 @@ class Failed:
 
 def main(config: WorkerConfig, pipe: Connection, state_pipe: Connection, batch_pipe: Connection | None) -> None:
     """Run a worker process and report its outcome to the parent through ``pipe``."""
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    threading.Thread(target=exit_with_parent, daemon=True).start()
     reset_start_method()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and stops the workers
     if config.is_saved:
@@ -141,7 +141,7 @@ def main(config: WorkerConfig, pipe: Connection, state_pipe: Connection, batch_p
     try:
         _train_and_report(config, pipe, state_pipe, batch_pipe)
     except OSError:  # the pipe to the parent is broken
-        _exit_with_parent()
+        exit_with_parent()
     finally:
         pipe.close()
         # CUDA IPC memory that a worker does not release stays allocated until the parent exits.
@@ -246,12 +246,6 @@ def _serve_states(get_run: Callable[[], Any], device: torch.device, pipe: Connec
     with pipe, suppress(EOFError, OSError):  # The parent has ended the run.
         while pipe.recv() and get_run():
             pipe.send(pack(get_run().model_states.save(is_update=True)))
-
-
-def _exit_with_parent() -> NoReturn:
-    """Wait until the parent has died or freed this process, then exit."""
-    wait_for_parent_exit()
-    os._exit(1)
 
 
 def join_process_group(

@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 from torch import Tensor
 
 from ...errors import WorkerLost, warn
-from ...host.children import is_running
+from ...host.children import describe_exit, is_running
 from ...host.packing import pack, unpack
 from ...host.process_state import get_worker_environment
 from ...host.shared_payload import SharedPayload
@@ -251,9 +251,7 @@ class WorkerPool:
         raise ProgramError(report.message) from report.cause
 
     def _mark_exited(self, rank: int) -> None:
-        code = self._processes[rank].exitcode
-        reason = f"was killed by signal {-code}" if code and code < 0 else f"exited unexpectedly (exit code {code})"
-        self._mark_lost(rank, reason)
+        self._mark_lost(rank, describe_exit(self._processes[rank].exitcode))
 
     def _mark_lost(self, rank: int, reason: str) -> None:
         """Remove a dead worker from the run, and raise `WorkerLost` if training cannot continue without it."""
