@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from gpus import ONE_GPU, engines
+from gpus import ONE_GPU, engines, placements
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, default_collate
 
@@ -35,7 +35,7 @@ class Opaque:
         return Opaque(self.tensor.pin_memory())
 
 
-def train(engine, pin_memory, num_workers):
+def train(engine, pin_memory, num_workers, devices=ONE_GPU):
     def loss(model, batch):
         x, y, opaque = batch
         assert not x.is_cpu
@@ -44,14 +44,15 @@ def train(engine, pin_memory, num_workers):
 
     loader = DataLoader(Pairs(), 4, collate_fn=collate, num_workers=num_workers, pin_memory=pin_memory)
     task = lu.Task(MODEL, loader, loader, loss)
-    return lu.train(task, lu.SyncSGD(2), epochs=2, engine=engine, devices=ONE_GPU, progress=False)
+    return lu.train(task, lu.SyncSGD(2), epochs=2, engine=engine, devices=devices, progress=False)
 
 
-@pytest.mark.ci_cases("*True*")
+@pytest.mark.ci_cases("True-two*")
 @engines
+@placements
 @pytest.mark.parametrize("pin_memory", [True, False])
-def test_batches_are_pinned_if_the_loader_says_so(engine, pin_memory):
-    result = train(engine, pin_memory, num_workers=1)
+def test_batches_are_pinned_if_the_loader_says_so(engine, pin_memory, devices):
+    result = train(engine, pin_memory, num_workers=1, devices=devices)
     expected = train("threads", pin_memory=False, num_workers=0)
     assert not result.unscored
     torch.testing.assert_close(result.model.weight, expected.model.weight)
