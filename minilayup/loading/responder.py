@@ -2,16 +2,13 @@
 
 import copy
 import gc
-import os
 import signal
-import stat
 import sys
 import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from multiprocessing.queues import Queue
 from typing import Any, NamedTuple
-lazy import fcntl  # Available only on Linux and macOS.
 
 from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset, get_worker_info
@@ -19,10 +16,14 @@ from torch.utils.data import IterableDataset, get_worker_info
 from ..data.samples import Reader, Rows
 from ..host.children import exit_with_parent
 from ..host.shared_payload import SharedPayload
+from .descriptors import separate_descriptors
 from .messages import encode
 from .seeding import Generator, Seeder
 
-OPEN_FILES = "/proc/self/fd"
+CONNECTION_HINT = (
+    "A forked loading process cannot use connections that were open before the run. Close the dataset's connection "
+    "first, or pass the DataLoader multiprocessing_context='spawn'."
+)
 SWITCH_SECONDS = 2e-4  # Another thread hands over shared memory, and needs the GIL several times for each tensor.
 
 
@@ -82,7 +83,9 @@ class Responder(IterableDataset[tuple[int, bytes]]):
                 if request.seed_key is not None:
                     seed(request.seed_key)
                 answer = encode(request.function(rows, request.indices), classes)
-            except Exception:
+            except Exception as error:
+                if isinstance(error, ConnectionError):
+                    error.add_note(CONNECTION_HINT)
                 answer = encode(ExceptionWrapper(where=f"in loading process {info.id}"), classes)
             yield number, answer
 
@@ -90,7 +93,7 @@ class Responder(IterableDataset[tuple[int, bytes]]):
         contents, self.contents = self.contents, None
         if isinstance(contents, SharedPayload):
             return contents.open()  # type: ignore[no-any-return]
-        _reopen_files()
+        separate_descriptors()
         rows, classes, generators = contents
         return Contents(copy.copy(rows), classes, generators)  # The copy has a new lock, which no thread holds.
 
@@ -119,21 +122,3 @@ def _leave_signals_to_the_parent(ignores_sigterm: bool) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     if ignores_sigterm:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-
-
-def _reopen_files() -> None:
-    """Give a forked process its own position in each file that is open for reading. Only Linux allows this.
-
-    The processes would otherwise share the positions, and read each other's samples after a ``seek``.
-    """
-    for name in os.listdir(OPEN_FILES) if os.path.isdir(OPEN_FILES) else ():
-        path = f"{OPEN_FILES}/{name}"
-        descriptor = int(name)
-        if descriptor <= 2 or not os.path.exists(path) or not stat.S_ISREG(os.fstat(descriptor).st_mode):
-            continue
-        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
-        if flags != os.O_WRONLY:
-            own = os.open(path, flags)
-            os.lseek(own, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
-            os.dup2(own, descriptor, inheritable=os.get_inheritable(descriptor))
-            os.close(own)

@@ -3,6 +3,7 @@
 On Linux they fork, so they see the program exactly as the caller does. That includes a notebook's classes, lambdas,
 and the variables that a script has set in imported modules, and it copies no data. A dataset must still be picklable,
 which rules out those that hold a connection or a thread pool, because these do not survive a fork.
+Connections that pickling does not reach are closed in the new processes.
 
 With any other start method, the processes receive a copy of the dataset and of the script's code that it uses. They
 never import the script, so it needs no ``__main__`` guard.
@@ -67,7 +68,7 @@ def load_in_processes(
                 "The DataLoader's num_workers and worker_init_fn have no effect, because its processes could not start "
                 f"({type(error).__name__}: {error}). Samples are loaded one at a time. If the dataset cannot be "
                 "pickled, open its files and connections on first use, or pass multiprocessing_context='fork' if "
-                "processes can share them."
+                "it holds only files and locks."
             )
         else:
             cleanup.callback(gc.collect)  # A run's reference cycles keep its last batches in shared memory.

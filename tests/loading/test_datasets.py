@@ -135,7 +135,7 @@ class Sequential(Pairs):
 @pytest.mark.parametrize("is_reopened", [True, False])
 def test_forked_processes_do_not_share_a_file_position(is_reopened, tmp_path, monkeypatch):
     if not is_reopened:
-        monkeypatch.setattr(responder, "_reopen_files", bool)
+        monkeypatch.setattr(responder, "separate_descriptors", bool)
     (tmp_path / "data").write_bytes(bytes(range(8)))
     with open(tmp_path / "data", "rb", buffering=0) as file:
         file.seek(3)
@@ -172,6 +172,27 @@ def test_dataset_that_cannot_be_passed_on_is_read_by_the_caller():
         with pytest.warns(UserWarning, match="have no effect.*socket"):
             check_equals_tensors(train(dataset))
         check_equals_tensors(train(dataset, multiprocessing_context="fork"))
+
+
+class Client(Pairs):
+    """A dataset whose connection a pickle does not reach."""
+
+    connection = None
+
+    def __getitem__(self, index):
+        return self.connection.send(b"child")
+
+
+@linux_only
+def test_forked_processes_do_not_share_a_connection(monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        monkeypatch.setattr(Client, "connection", client)
+        with load_in_processes(lu.data.Rows(DataLoader(Client(), num_workers=1)), seed=0) as rows:
+            with pytest.raises(BrokenPipeError, match="multiprocessing_context='spawn'"):
+                rows.batch(torch.arange(1))
+        client.send(b"parent")
+        with server.accept()[0] as accepted:
+            assert accepted.recv(16) == b"parent"
 
 
 class Counting(Pairs):
