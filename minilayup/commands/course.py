@@ -2,8 +2,9 @@
 
 import json
 import os
-from collections.abc import Iterable
-from contextlib import ExitStack
+import signal
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -215,7 +216,7 @@ def grade(
         name = f"{record.name or record.student} {record.number}".strip()  # Two students can have the same name.
         _echo_lines([f"{name}: {outcome} ({remaining} remaining)", *(f"  {remark}" for remark in record.remarks)])
 
-    with plain_errors(), ExitStack() as stack:
+    with plain_errors(), _interrupt_on_termination(), ExitStack() as stack:
         lessons = [choose("lesson", number, LESSONS) for number in lesson or []]
         if confirm and again:
             raise ArgumentError("--again would reopen the grades that --confirm accepts. Pass one after the other.")
@@ -232,6 +233,11 @@ def grade(
         excluded = [file for file in (roster, numbers) if file is not None]
         download = stack.enter_context(match_download(folder, book, settings, class_list, excluded))
         _echo_lines(describe_matches(download, book, class_list))
+        for number in download.changed_lessons:
+            typer.echo(
+                f"Warning: --numbers changes the exercise parameters of lesson {number}. "
+                "Grade each of its downloads with --again, or points from the earlier parameters remain."
+            )
         _echo_lines(confirm_grades(book, download.resolutions, confirm or [], lessons or LESSONS))
 
         typer.echo("\nGrading takes 10 to 30 seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")
@@ -261,6 +267,27 @@ def grade(
         pending = {record.key for record in book if record.is_pending}
         if any(match.reason or match.record.key in pending for match in download.matches):
             raise typer.Exit(1)
+
+
+@contextmanager
+def _interrupt_on_termination() -> Iterator[None]:
+    """Treat a closed terminal and `kill` as Ctrl-C, so that no student's files or processes are left behind."""
+    # nohup ignores SIGHUP, and Windows has none.
+    numbers = [number for number in signal.Signals if number.name in ("SIGHUP", "SIGTERM")]
+    handled = [number for number in numbers if signal.getsignal(number) == signal.SIG_DFL]
+
+    def on_signal(*arguments: object) -> None:
+        for number in handled:  # The terminal and the shell each send one, and the second must not stop the cleanup.
+            signal.signal(number, signal.SIG_IGN)
+        raise KeyboardInterrupt
+
+    for number in handled:
+        signal.signal(number, on_signal)
+    try:
+        yield
+    finally:
+        for number in handled:
+            signal.signal(number, signal.SIG_DFL)
 
 
 def _echo_lines(lines: Iterable[str]) -> None:

@@ -3,28 +3,14 @@
 import re
 import sys
 
-from ..exercise import CHECK_FAILED_HINT, TIMEOUT_HINT
+from .conditions import CONDITIONS, MISSING_NAME, USE_RELEASE
 from .editions import find_other_release
 from .judge import Judgment
 from .notebook import Notebook
 from .records import MISMATCH_NOTE, OPEN_NOTE
 
-# The Jupyter protocol and the verdicts carry an error only as text.
 ERROR = r"\w*(?:Error|Exception): (.{1,200})"
-MISSING_NAME = r"(?:ImportError: |ModuleNotFoundError: |module '[\w.]+' has no attribute )"
 NEWER_PYTHON = "It may need a newer Python than the grader's {}.{}".format(*sys.version_info)
-
-# A pattern for each of the grader's conditions, with the advice for the instructor.
-CONDITIONS = {
-    "the code (?:ran for more than|did not stop).*": "Raise --seconds, or use an idle machine",
-    "the code exceeded the grader's memory limit.*": "Raise --memory",
-    "the code terminated the kernel|MemoryError|can't allocate memory": "The machine may have run out of memory",
-    rf".*(?=\n.*(?:{re.escape(TIMEOUT_HINT)}|{re.escape(CHECK_FAILED_HINT)}))": "Use an idle machine, or pass --jobs 1",
-    f"{MISSING_NAME}.*": "If you know and allow the package, install or upgrade it. It may also need a newer Python",
-    r"(?:\[Errno -?\d+\]|OSError: |URLError: |Error downloading|(?:with|No) CUDA|no NVIDIA).*": (
-        "A submission has no network, no GPU and only its own files, and needs free disk space"
-    ),
-}
 
 
 def list_doubts(notebook: Notebook, judgment: Judgment) -> list[str]:
@@ -37,7 +23,7 @@ def list_doubts(notebook: Notebook, judgment: Judgment) -> list[str]:
 
     conditions = dict(CONDITIONS)
     if release := find_other_release(notebook.code):
-        conditions = {f"(?=.*'minilayup){MISSING_NAME}.*": f"Grade it with minilayup {release}"} | conditions
+        conditions = {f"(?=.*'minilayup){MISSING_NAME}.*": f"{USE_RELEASE} {release}"} | conditions
     if not notebook.python_version:  # Colab records none. These errors are how new syntax and new functions fail.
         conditions["(?:SyntaxError: |AttributeError: |TypeError: .*keyword argument).*"] = NEWER_PYTHON
     elif notebook.python_version > sys.version_info[:2]:

@@ -2,12 +2,14 @@
 
 import os
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from ...errors import ArgumentError
+from .class_parameters import settle_parameters
 from .contents import open_submission
 from .enrollment import Enrollment
 from .files import MAX_FILES, check_size, hash_files
@@ -41,6 +43,7 @@ class Download:
         is_worksheet_used: Whether the roster's participant numbers belong to this download.
         is_other_lesson: Whether hardly any notebook belongs to the selected lessons.
         withdrawn: The records that were waiting to be graded, but whose files have been renamed or removed.
+        changed_lessons: The lessons that earlier runs have graded with other exercise parameters.
     """
 
     submissions: list[Submission]
@@ -51,6 +54,7 @@ class Download:
     is_worksheet_used: bool
     is_other_lesson: bool
     withdrawn: list[StudentRecord]
+    changed_lessons: list[str]
 
     @property
     def lessons(self) -> set[str]:
@@ -101,9 +105,9 @@ def match_download(
         matches = matcher.match(records)
         if settings.key:
             _check_handouts(matches, selected, settings.key, resolutions)
-        else:
-            notebooks = [notebook for match, own in zip(matches, selected) if match.student for notebook in own]
-            _check_without_key(notebooks, settings.numbers is not None, enrollment)
+        notebooks = [notebook for match, own in zip(matches, selected) if match.student for notebook in own]
+        read_graded = partial(_preview_graded, book, is_known, excluded)
+        changed = settle_parameters(notebooks, list_lessons(records), settings, enrollment, read_graded)
         for match in matches:
             _question_unlisted(match, resolutions)
             if not match.record.assignment and not is_other_lesson:  # It has no readable notebook.
@@ -115,9 +119,16 @@ def match_download(
         book.write(adopted)
         withdrawn = _withdraw_replaced(book, [match.record for match in matches])
         _save_unmatched(book, matches, resolutions)
-        is_worksheet_used = matcher.participants.is_worksheet_used
         yield Download(
-            submissions, matches, enrollment, resolutions, update, is_worksheet_used, is_other_lesson, withdrawn
+            submissions=submissions,
+            matches=matches,
+            enrollment=enrollment,
+            resolutions=resolutions,
+            update=update,
+            is_worksheet_used=matcher.participants.is_worksheet_used,
+            is_other_lesson=is_other_lesson,
+            withdrawn=withdrawn,
+            changed_lessons=changed,
         )
 
 
@@ -127,6 +138,20 @@ def _preview(submission: Submission) -> list[Notebook]:
     with suppress(Exception), open_submission(submission) as contents:
         return [replace(notebook, code=[], outputs=[]) for notebook in contents.notebooks]
     return []
+
+
+def _preview_graded(
+    book: Gradebook, is_known: Callable[[str], bool], excluded: Collection[Path], lesson: str
+) -> list[Notebook]:
+    """Return the notebooks that earlier runs have graded for a lesson, if their downloads are still in place."""
+    graded = {record.key: record.source for record in book if record.source and lesson in record.confirm().best}
+    notebooks = []
+    for source in dict.fromkeys(graded.values()):
+        path = book.folder.resolve() / source
+        with suppress(ArgumentError), open_download(path, is_known, [*excluded, book.folder]) as submissions:
+            unchanged = [submission for submission in submissions if _describe(submission, "", source).key in graded]
+            notebooks += [notebook for submission in unchanged for notebook in _preview(submission)]
+    return [notebook for notebook in notebooks if notebook.lesson == lesson]
 
 
 def _detect_assignments(
@@ -221,30 +246,6 @@ def _check_handouts(
             f"{num_mismatches} of {len(is_explained)} notebooks have other exercise parameters than the key gives "
             "their authors. Pass the --key and, once, the --roster of the export. If the export had no key, omit --key "
             "and unset MINILAYUP_KEY."
-        )
-
-
-def _check_without_key(notebooks: Sequence[Notebook], has_numbers: bool, enrollment: Enrollment) -> None:
-    """Raise an `ArgumentError` if the notebooks need a key or parameters that the instructor has not passed."""
-    if individual := [notebook.origin for notebook in notebooks if notebook.is_individual]:
-        raise ArgumentError(
-            f"{individual[0]!r} is an individual handout, so nothing was graded. Pass the key of its export with --key "
-            "or MINILAYUP_KEY, and no --numbers. If it is from another course, remove it from the download."
-        )
-
-    stated: dict[str, Notebook] = {}  # The first notebook of each lesson that has a setup cell.
-    for notebook in [] if has_numbers else notebooks:
-        first = notebook if notebook.parameters is None else stated.setdefault(notebook.lesson, notebook)
-        if notebook.lesson in enrollment.enforced_lessons or (notebook.parameters and enrollment.parameter_options):
-            reason = "an earlier run enforced them"
-        elif first.parameters != notebook.parameters:
-            reason = f"they differ between {first.origin!r} and {notebook.origin!r}"
-        else:
-            continue
-        raise ArgumentError(
-            f"Nothing was graded, because the exercise parameters of lesson {notebook.lesson} are unknown, and "
-            f"{reason}. Pass the --key or --numbers of the export. If it had neither, write the defaults with "
-            "'minilayup course numbers --write numbers.json', and pass that file."
         )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from ..lesson import Numbers
 from .gradebook import FORMAT, check_format, explain_corruption
 from .labels import CANVAS, strip_generic_words
 from .names import NameIndex, split_plain_words, split_words
@@ -17,7 +18,7 @@ from .tables import write_atomically
 from .text import drop_repeats
 
 FILE = "students.json"
-STORED_ATTRIBUTES = ("accounts", "assignment", "editions", "parameter_options", "enforced_lessons")
+STORED_ATTRIBUTES = ("accounts", "assignment", "editions", "parameter_options", "enforced_lessons", "parameters")
 
 
 @dataclass(eq=False)
@@ -83,8 +84,10 @@ class Enrollment:
             "canvas", or a Moodle assignment such as "04", because Moodle renumbers the participants for each.
         assignment: The Moodle assignment that was graded last, or None.
         editions: The edition that each lesson's points were last reported for.
-        parameter_options: Those of "--key" and "--numbers" that a run has used. Their values are not stored.
+        parameter_options: Those of "--key" and "--numbers" that a run has used. The key is not stored.
         enforced_lessons: The lessons that have been graded with one of these options.
+        parameters: The exercise parameters of each lesson in which the whole class has the same. Unless the lesson is
+            enforced, they were inferred from its notebooks.
         names: An index of the students' names.
         enrolled: The students on the latest roster. It is empty until a roster has been passed.
         has_canvas_ids: Whether every student on the roster has a Canvas ID.
@@ -97,6 +100,7 @@ class Enrollment:
         self.editions: dict[str, int] = {}
         self.parameter_options: list[str] = []
         self.enforced_lessons: list[str] = []
+        self.parameters: dict[str, Numbers] = {}
         for entry in entries:
             student = Student(make_id(), entry.name, is_enrolled=True)
             student.update(entry)
@@ -207,7 +211,7 @@ class Enrollment:
         enrollment = cls()
         fix = "Restore it from a backup, or delete it and pass --roster to match the graded submissions again."
         with explain_corruption(repr(str(file)), fix):
-            state = {"parameter_options": [], "enforced_lessons": []} | json.loads(file.read_bytes())
+            state = {"parameter_options": [], "enforced_lessons": [], "parameters": {}} | json.loads(file.read_bytes())
             check_format(file, state["format"])
             enrollment.students = {fields["id"]: Student(**fields) for fields in state["students"]}
             for name in STORED_ATTRIBUTES:

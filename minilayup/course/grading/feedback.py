@@ -5,6 +5,7 @@ import textwrap
 from collections.abc import Mapping
 
 from ..lesson import LESSONS
+from .conditions import remove_advice
 from .records import StudentRecord, count_max_points, get_exercises
 
 
@@ -13,7 +14,7 @@ def format_feedback(record: StudentRecord, lessons: Mapping[str, int]) -> str:
     total = f"{record.points(lessons)} of {count_max_points(lessons)} points"
     lines = [f"{record.name}: {'not graded yet' if record.is_pending and not record.best else total}", ""]
     if record.remarks:
-        lines += [f"* {remark}" for remark in record.remarks]
+        lines += [f"* {remove_advice(remark)}" for remark in record.remarks]
         lines.append("")
 
     best = record.best

@@ -159,6 +159,7 @@ class _NotebookRunner:
             raise SetupFailed(f"the setup of lesson {self.lesson} failed: {error}")
         if self.source_folder is not None:  # Only now, so that a submitted torch.py cannot break the setup.
             copy_files(self.source_folder, workspace.work)
+            kernel.exclude_files()
 
     def _run_step(self, kernel: Kernel, workspace: Workspace, code: str) -> str:
         """Run a cell or a check, collect the verdicts that it has written, and return its error."""

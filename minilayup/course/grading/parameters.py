@@ -46,14 +46,27 @@ def read_parameters(file: Path) -> Numbers:
         ) from None
     if not isinstance(parameters, dict) or not all(isinstance(values, dict) for values in parameters.values()):
         raise ArgumentError(f"{str(file)!r} does not map exercise IDs to parameters. Use this format: {EXAMPLE}")
+    return _validate_all(parameters, find_parameterized_exercises())
 
-    exercises = find_parameterized_exercises()
+
+def complete_parameters(stated: Numbers | None, lesson: str) -> Numbers | None:
+    """Return the value of each of a lesson's parameters, given those that a notebook states, or None for bad ones."""
+    exercises = {id: exercise for id, exercise in get_exercises(lesson).items() if exercise.asked}
+    try:
+        overrides = _validate_all(stated or {}, exercises)
+    except ArgumentError:
+        return None
+    return {id: {**exercise.asks, **overrides.get(id, {})} for id, exercise in exercises.items()}
+
+
+def _validate_all(parameters: Numbers, exercises: Mapping[str, Exercise]) -> Numbers:
+    validated: dict[str, dict[str, float]] = {id: {} for id in parameters}
     for id, values in parameters.items():
         known = exercises[choose("parameterized exercise", id, exercises)].asked
         for name, value in values.items():
             parameter = known[choose(f"exercise {id} parameter", name, known)]
-            values[name] = _validate(f"exercise {id} parameter {name}", value, parameter)
-    return parameters
+            validated[id][name] = _validate(f"exercise {id} parameter {name}", value, parameter)
+    return validated
 
 
 def _validate(what: str, value: float, parameter: Asked) -> float:

@@ -10,15 +10,17 @@ from threading import Event
 from ...experiments.parallel import iter_completed
 from ...host.limits import count_usable_cores, read_available_memory
 from ..lesson import LESSONS, Numbers
+from .class_parameters import list_disagreements
 from .confinement import check_confinement
 from .contents import open_submission, open_working_folder
 from .doubts import list_doubts
 from .download import Download
+from .enrollment import Enrollment
 from .gradebook import Gradebook
 from .judge import SetupFailed, judge
 from .migration import iter_legacy_digests
 from .notebook import Notebook
-from .parameters import select_parameters
+from .parameters import complete_parameters, derive_parameters, select_parameters
 from .records import GradedNotebook, StudentRecord
 from .settings import Settings
 from .submissions import Submission
@@ -46,19 +48,13 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
     Raises:
         ArgumentError: If there is a submission to run, but it cannot be confined.
     """
-    enrollment = download.enrollment
-    if settings.parameter_option:
-        enrollment.enforced_lessons = sorted({*enrollment.enforced_lessons, *download.lessons})
-        enrollment.parameter_options = sorted({*enrollment.parameter_options, settings.parameter_option})
-        enrollment.save(book.folder)
-
     history = _History(book)
     jobs = _plan_jobs(download, history, settings)
     if jobs and settings.limits.is_confined:
         with create_workspace(is_confined=True) as workspace:
             check_confinement(workspace.prefix, workspace.environment)
 
-    grader = _Grader(settings)
+    grader = _Grader(settings, download.enrollment)
     records = []
     with ThreadPoolExecutor(settings.jobs or _count_default_jobs()) as pool:
         try:
@@ -124,7 +120,10 @@ def _plan_jobs(download: Download, history: _History, settings: Settings) -> lis
             is_graded = _is_graded_in_format_1(job, history.list_earlier(record), settings)
         else:
             digests = (job.compute_digest(settings, has_mismatch) for has_mismatch in (False, True))
-            is_graded = previous.status == "graded" and any(map(previous.has_digest, digests))
+            # A digest covers the whole file of --numbers, of which the grade book remembers only the graded lessons.
+            remembered = () if settings.parameter_option else download.enrollment.enforced_lessons
+            is_remembered = bool(record.lessons) and record.lessons <= previous.best.keys() & remembered
+            is_graded = previous.status == "graded" and (is_remembered or any(map(previous.has_digest, digests)))
         if settings.again or not is_graded:
             jobs.append(job)
         elif previous is not None and previous.identity != record.identity:
@@ -180,12 +179,14 @@ class _Grader:
 
     Attributes:
         settings: The options.
+        enrollment: The class.
         stop: An event that cancels grading.
         setup_failures: The latest consecutive failures of each lesson's setup.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, enrollment: Enrollment) -> None:
         self.settings = settings
+        self.enrollment = enrollment
         self.stop = Event()
         self.setup_failures: defaultdict[str, list[str]] = defaultdict(list)
 
@@ -238,25 +239,26 @@ class _Grader:
                 file = to_printable(notebook.file.name)
                 origin = to_printable(notebook.origin)
                 notes = notebook.notes + judgment.notes + list_doubts(notebook, judgment)
+                notes += list_disagreements(notebook, judgment.notes, self.enrollment)
                 results.append(GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=origin))
         self.setup_failures[notebook.lesson] = []  # Other threads may still be reading the old list.
         return max(results, key=lambda result: (result.points, result.is_open))
 
-    def _list_parameters(self, job: _Job, notebook: Notebook) -> Sequence[Numbers | None]:
-        """Return the exercise parameters to try, of which the best result counts. None means the notebook's own."""
+    def _list_parameters(self, job: _Job, notebook: Notebook) -> Sequence[Numbers]:
+        """Return the exercise parameters to try, of which the best result counts."""
+        if not self.settings.key:
+            return [self.enrollment.parameters.get(notebook.lesson, {})]
 
-        def find(seeds: Sequence[str]) -> list[Numbers | None]:
-            variants = [self.settings.find_parameters(seed, notebook.lesson) for seed in seeds]
+        def find(seeds: Sequence[str]) -> list[Numbers]:
+            variants = [derive_parameters(self.settings.key, seed, notebook.lesson) for seed in seeds]
             return list({repr(variant): variant for variant in variants}.values())
 
         legacy_seeds = [] if notebook.is_individual and job.seeds else job.legacy_seeds
         variants = find(job.seeds + legacy_seeds)
-        if not self.settings.key:  # All seeds have the same parameters.
-            return variants
         if stated := [variant for variant in variants if variant == notebook.parameters]:
             return stated
-        if not job.seeds:
-            return [None]
+        if not job.seeds:  # The instructor has accepted the author, whose handout is from no known roster.
+            return [complete_parameters(notebook.parameters, notebook.lesson) or {}]
         if notebook.parameters is not None:  # They are another student's, or have been edited.
             return variants[:1]
         # The setup cell was deleted. A handout was most likely exported from the first or the latest roster.

@@ -20,8 +20,8 @@ class Settings:
         again: Whether to regrade unchanged submissions too, and replace their results even with fewer points.
         numbers: The exercise parameters to enforce for the whole class.
         lessons: Lessons to grade, such as "04". Defaults to all. Other notebooks are skipped with a note.
-        key: The secret that individual handouts were exported with. Without it and ``numbers``, each notebook is
-            graded with the parameters in its setup cell.
+        key: The secret that individual handouts were exported with. Without it and ``numbers``, the parameters are
+            those that the grade book remembers or infers.
 
     Raises:
         ArgumentError: If the operating system is not supported, or a limit or ``jobs`` is not positive.

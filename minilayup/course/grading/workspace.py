@@ -21,6 +21,8 @@ from .files import list_files
 
 TAG_VARIABLE = "MINILAYUP_GRADES"  # The environment variable that identifies a workspace's processes.
 MAX_TMPDIR_BYTES = 50  # Kernels and ranks create Unix sockets in the workspace, whose paths are limited to 104 bytes.
+MAX_DISK_BYTES = 10**9
+MAX_DISK_SHARE = 0.25  # Of the free space. The rest is for the other submissions and the grade book.
 
 
 @dataclass(frozen=True)
@@ -49,13 +51,17 @@ class Workspace:
         folder: The root folder, which also holds the grader's files.
         work: The notebook's working directory, with copies of the files submitted with it.
         environment: The kernel's environment. It redirects the home folder, temporary files and pip into ``folder``.
-        prefix: The start of a command that runs in the workspace. It is empty if the workspace is not confined.
+        prefix: The start of a command that runs in the workspace.
+        is_confined: Whether that command is kept from other files, other processes and the network.
+        disk: The bytes that its processes may write. The system limits each file, and a `Watchdog` their sum.
     """
 
     folder: Path
     work: Path
     environment: dict[str, str]
     prefix: list[str]
+    is_confined: bool
+    disk: int
 
 
 def iter_processes(tag: str) -> Iterator[psutil.Process]:
@@ -116,8 +122,11 @@ def create_workspace(is_confined: bool) -> Iterator[Workspace]:
             "MINILAYUP_FAST": "1",
             "OMP_NUM_THREADS": "1",  # Several notebooks run in parallel.
         }
+        blocks = int(min(MAX_DISK_BYTES, MAX_DISK_SHARE * shutil.disk_usage(folder).free)) // 512  # ulimit's unit.
+        prefix = ["/bin/sh", "-c", f'ulimit -f {blocks}; exec "$@"', "sh"]
+        prefix += confine(folder, temporary) if is_confined else []
         try:
-            yield Workspace(folder, work, environment, confine(folder, temporary) if is_confined else [])
+            yield Workspace(folder, work, environment, prefix, is_confined, disk=512 * blocks)
         finally:
             kill_processes(environment[TAG_VARIABLE])
 

@@ -109,7 +109,7 @@ def test_grader_does_not_follow_a_link_in_place_of_a_verdict(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("script", "cause"), [(None, "No such file"), ("echo no namespaces >&2; exit 1", "no namespaces")]
+    ("script", "cause"), [(None, "not found"), ("echo no namespaces >&2; exit 1", "no namespaces")]
 )
 def test_nothing_runs_without_confinement_unless_the_instructor_says_so(course, monkeypatch, script, cause):
     monkeypatch.setattr(runner, "check_confinement", confinement.check_confinement)

@@ -118,18 +118,16 @@ def test_withdrawn_result_leaves_the_lessons_files(course):
     assert [*course.out.glob("canvas/*"), *course.out.glob("feedback-04/*")] == []
 
 
-@pytest.mark.parametrize("option", ["--key", "--numbers"])
-def test_option_that_enforced_the_parameters_is_missed(course, option):
-    value = KEY if option == "--key" else course.put("numbers.json", '{"04.1": {"lr": 0.04}}')
+def test_key_that_enforced_the_parameters_is_missed(course):
     course.put("week1/berganna_101_9001_a.ipynb", 1)
     course.put("week2/berganna_101_9002_a.ipynb", solve(1, "07"))
     course.put("late/Anna Berg/a.ipynb", solve(2, handout={"parameters": {"04.1": {"lr": 0.04}}, "metadata": {}}))
-    course.grade("week1", option, value, roster=CANVAS_ROSTER)
+    course.grade("week1", "--key", KEY, roster=CANVAS_ROSTER)
     course.grade("week2")  # This handout has the default parameters.
     assert "an earlier run enforced them" in course.grade("late", exit_code=2)
     course.put("late/Anna Berg/a.ipynb", 2)  # The public notebook, with the default parameters.
     assert "an earlier run enforced them" in course.grade("late", exit_code=2)
-    course.grade("late", option, value)
+    course.grade("late", "--key", KEY)
     assert not any(KEY.encode() in file.read_bytes() for file in course.out.rglob("*.*") if file.is_file())
 
 

@@ -1,0 +1,42 @@
+"""The errors that the grader's conditions can cause in a correct submission, and what removes them."""
+
+import re
+
+from ..exercise import CHECK_FAILED_HINT, TIMEOUT_HINT
+
+# Advice for the instructor. It ends the note on an open grade, and students' feedback omits it.
+RAISE_SECONDS = "Raise --seconds, or use an idle machine"
+RAISE_MEMORY = "Raise --memory"
+USE_IDLE_MACHINE = "Use an idle machine, or pass --jobs 1"
+INSTALL = "If you know and allow the package, install or upgrade it. It may also need a newer Python"
+USE_RELEASE = "Grade it with minilayup"
+PASS_NUMBERS = "Pass the --numbers of the export, or the defaults from 'minilayup course numbers --write FILE'"
+ADVICE = (RAISE_SECONDS, RAISE_MEMORY, USE_IDLE_MACHINE, INSTALL, USE_RELEASE, PASS_NUMBERS)
+
+NO_INPUT = "input() got no answer"
+
+# The Jupyter protocol and the verdicts carry an error only as text.
+MISSING_NAME = r"(?:ImportError: |ModuleNotFoundError: |module '[\w.]+' has no attribute )"
+
+# Each pattern has an explanation or advice. These errors mean that the grader lacks something that the student has.
+SHORTAGES = {
+    r"ModuleNotFoundError: No module named 'google(?:\.colab)?'": "A submission cannot use Colab's files or secrets",
+    f"{MISSING_NAME}.*": INSTALL,
+    r"UsageError: .*magic.*": "The grader has only IPython's own magic commands",
+    re.escape(NO_INPUT): "The grader has no keyboard",
+    r"(?:\[Errno -?\d+\]|(?:OS|URL|FileNotFound)Error: |Error downloading|Parent directory |(?:with|No) CUDA"
+    r"|no NVIDIA).*": "A submission has no network, no GPU and only its own files, and needs free disk space",
+}
+CONDITIONS = {
+    "the code (?:ran for more than|did not stop).*": RAISE_SECONDS,
+    "the code exceeded the grader's memory limit.*": RAISE_MEMORY,
+    "the code exceeded the grader's disk limit.*": "A submission has no more space than that",
+    "the code terminated the kernel|MemoryError|can't allocate memory": "The machine may have run out of memory",
+    rf".*(?=\n.*(?:{re.escape(TIMEOUT_HINT)}|{re.escape(CHECK_FAILED_HINT)}))": USE_IDLE_MACHINE,
+    **SHORTAGES,
+}
+
+
+def remove_advice(note: str) -> str:
+    """Return a note without its advice for the instructor."""
+    return re.sub(rf"\. (?:{'|'.join(map(re.escape, ADVICE))}).*", "", note)
