@@ -125,6 +125,8 @@ class Exercise:
         edition: The first edition of the lesson that has this exercise. It is not graded in earlier handouts.
         stub: The names in the body of the notebook's function, if the student must write one. An answer with exactly
             these names has not been tried.
+        is_plain: Whether the answer is plain data: numbers and strings, or lists, tuples and dicts of them. The check
+            then receives nothing else (see `to_plain`), and the grader runs it outside the student's kernel.
     """
 
     id: str
@@ -137,6 +139,7 @@ class Exercise:
     numbers: Mapping[str, float] = field(default_factory=dict)
     edition: int = 1
     stub: str = "NotImplementedError"
+    is_plain: bool = False
 
     def __post_init__(self) -> None:
         choose("kind", self.kind, KINDS)
@@ -173,7 +176,7 @@ class Exercise:
 
     def grade(self, answer: Any) -> Verdict:
         """Check an answer. If it raises an exception, report the exception and the student's line in the verdict."""
-        answer = to_builtin(answer)
+        answer = to_plain(answer) if self.is_plain else to_builtin(answer)
         untried = Verdict(False, f"an answer to exercise {self.id}, “{self.title}”", "not tried yet", tried=False)
         if inspect.isfunction(answer) and _find_names(answer.__code__) == set(self.stub.split()):
             return untried
@@ -283,6 +286,31 @@ def to_builtin(answer: Any) -> Any:
     if isinstance(answer, Decimal):
         return int(answer) if answer == answer.to_integral_value() else float(answer)
     return answer
+
+
+@dataclass(frozen=True, repr=False)
+class Opaque:
+    """A stand-in for an object that is not plain data, which a verdict can quote."""
+
+    text: str
+
+    def __repr__(self) -> str:
+        return self.text
+
+
+def to_plain(answer: Any) -> Any:
+    """Convert an answer to exactly the built-in types of plain data, and each part that has none to an `Opaque`."""
+    answer = to_builtin(answer)
+    if answer is ... or answer is None or isinstance(answer, (bool, Opaque)):
+        return answer
+    if isinstance(answer, dict):
+        return {to_plain(key): to_plain(value) for key, value in answer.items()}
+    if isinstance(answer, (list, tuple)):
+        return (list if isinstance(answer, list) else tuple)(map(to_plain, answer))
+    if isinstance(answer, (int, float)):
+        return int(answer) if isinstance(answer, int) else float(answer)
+    # str() would return the name of a member of an enumeration.
+    return str.__str__(answer) if isinstance(answer, str) else Opaque(repr(answer))
 
 
 def is_number(answer: Any) -> bool:

@@ -17,7 +17,7 @@ from ..origin import Origin, to_origin
 from ..writing import explain_write_errors, write_file
 from .instructions import format_instructions
 from .notebook import SEED_VERSION, SEED_VERSION_KEY
-from .parameters import derive_parameters, select_parameters
+from .parameters import derive_parameters, pass_parameters, select_parameters
 from .roster import Entry, make_folder_names
 from .text import read_text
 
@@ -161,7 +161,7 @@ def _prepare_exercises(document: dict[str, Any], lesson: str, numbers: Numbers, 
             command = f'%pip install --upgrade "{origin.format_requirement("notebook")}"'
             text = VERSION_CHECK.format(*__version__.split("."), command=command) + text
             if overrides:
-                text = text.replace(f'open("{lesson}")', f'open("{lesson}", numbers={json.dumps(overrides)})')
+                text = pass_parameters(text, lesson, overrides)
         cell["source"] = text.splitlines(keepends=True)
 
 

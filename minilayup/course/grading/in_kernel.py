@@ -1,9 +1,12 @@
-"""The part of the grader that runs inside a student's kernel, where it collects and checks the answers.
+"""The part of the grader that runs inside a student's kernel, where it collects the answers.
 
 An answer that passes a ``check`` call earns its point, whatever later cells do. Otherwise, it is checked after the last
 cell. The answer is then the last value other than the stub that its variable held after a cell, or else the value
 passed to ``check``, so moved cells or a leftover stub cost no points. It is also copied when it is assigned, so a later
 experiment that modifies it in place costs none either. A partly filled answer counts only if there is no complete one.
+
+Answers that are plain data, or that should be, are written to a file for the grader to check. The others are checked
+here.
 """
 
 import io
@@ -15,10 +18,16 @@ from typing import Any, cast
 
 from IPython.core.getipython import get_ipython
 
-from ..exercise import Verdict, is_untouched, to_builtin
+from ..exercise import Verdict, is_untouched, to_builtin, to_plain
 from ..lesson import Lesson, Numbers
+from .plain_answers import dump_answer, is_plain
 from .records import MISMATCH_NOTE
+from .shortages import ShortageTracker
 from .tables import write_atomically
+
+ANSWERS_FILE = "{}.answers"  # For an exercise, one line for each answer to check.
+VERDICT_FILE = "{}.json"
+SHORTAGES_FILE = "{}.shortages"
 
 
 class NullStream(io.TextIOBase):
@@ -35,14 +44,13 @@ class AnswerCollector:
 
     Args:
         lesson: The number of the lesson whose exercises are graded.
-        folder: The folder that receives the verdicts.
-        numbers: The exercise parameters that override those in the notebook, if any.
+        folder: The folder that receives the answers and verdicts.
+        numbers: The exercise parameters. Those in the notebook have no effect.
     """
 
-    def __init__(self, lesson: str, folder: str, numbers: Numbers | None) -> None:
+    def __init__(self, lesson: str, folder: str, numbers: Numbers) -> None:
         self.lesson = Lesson(lesson, numbers=numbers)
         self.folder = Path(folder)
-        self.enforce_parameters = numbers is not None
         self.from_variables: dict[str, Any] = {}
         self.from_checks: dict[str, Any] = {}
         self.incomplete: dict[str, Any] = {}
@@ -51,7 +59,9 @@ class AnswerCollector:
 
         self.shell = cast(Any, get_ipython())
         self.shell.answers = self
+        self.shortages = ShortageTracker(self.shell)
         self.shell.run_line_magic("xmode", "Minimal")  # Full tracebacks are slow to format and are never shown.
+        self.shell.display_formatter.format = lambda *arguments, **options: ({}, {})  # So are figures.
         self.shell.events.register("post_run_cell", self.on_cell_finished)
         Lesson.check = self.on_check  # type: ignore
         sys.stdout = NullStream()
@@ -60,13 +70,13 @@ class AnswerCollector:
 
     def on_cell_finished(self, result: object = None) -> None:
         """Record the value of each ``answer_*`` variable that no longer holds its stub."""
-        for id in self.lesson.exercises:
-            answer = self.shell.user_ns.get(f"answer_{id.replace('.', '_')}", ...)
+        for id, exercise in self.lesson.exercises.items():
+            answer = self.shell.user_ns.get(_name_variable(id), ...)
             if is_untouched(answer):
                 self._record_incomplete(id, answer)
             elif answer is not self.from_variables.get(id):
                 self.from_variables[id] = answer
-                self.copies[id] = to_builtin(answer)
+                self.copies[id] = to_plain(answer) if exercise.is_plain else to_builtin(answer)
 
     def on_check(self, id: str, answer: Any) -> None:
         """Replace `Lesson.check`: record the answer and, until one has passed, check it."""
@@ -74,46 +84,55 @@ class AnswerCollector:
             return
         if is_untouched(answer):
             self._record_incomplete(id, answer)
-        else:
-            self.from_checks[id] = answer
-            lesson = self.lesson if self.enforce_parameters else self._find_notebook_lesson()
-            verdict = lesson.exercises[id].grade(answer)
-            if verdict.passed:
-                self.passed.add(id)
-                self._write(id, verdict)  # The rest of the cell may exceed a limit, which kills the kernel.
+            return
+
+        # The outcome is written at once, because the rest of the cell may exceed a limit, which kills the kernel.
+        self.from_checks[id] = answer
+        exercise = self.lesson.exercises[id]
+        if exercise.is_plain or is_plain(answer):
+            self._write_answer(id, answer)
+        elif (verdict := exercise.grade(answer)).passed:
+            self.passed.add(id)
+            self._write_verdict(id, verdict)
 
     def _record_incomplete(self, id: str, answer: Any) -> None:
         """Keep a partly filled answer, so that the feedback can name its missing entries."""
         if self.lesson.exercises[id].grade(answer).tried:
             self.incomplete[id] = answer
 
-    def _find_notebook_lesson(self) -> Lesson:
+    def compare_parameters(self) -> None:
+        """Raise a `ValueError` if the notebook has last opened the lesson with other exercise parameters."""
         opened = [value for value in self.shell.user_ns.values() if isinstance(value, Lesson)]
-        return next((lesson for lesson in reversed(opened) if lesson.number == self.lesson.number), self.lesson)
-
-    def resolve_parameters(self) -> None:
-        """Adopt the notebook's exercise parameters, or compare them with the instructor's if those are enforced.
-
-        Raises:
-            ValueError: If the notebook's parameters differ from the enforced ones.
-        """
-        in_notebook = self._find_notebook_lesson()
-        if not self.enforce_parameters:
-            self.lesson = in_notebook
-        elif any(in_notebook.exercises[id].asks != exercise.asks for id, exercise in self.lesson.exercises.items()):
+        own = next((lesson for lesson in reversed(opened) if lesson.number == self.lesson.number), self.lesson)
+        if any(own.exercises[id].asks != exercise.asks for id, exercise in self.lesson.exercises.items()):
             raise ValueError(MISMATCH_NOTE.format(lesson=self.lesson.number))
 
-    def judge(self, id: str) -> None:
-        """Check the answer to one exercise and write the verdict. Call `resolve_parameters` first."""
+    def submit(self, id: str) -> None:
+        """Write the final answer to one exercise or its verdict, and the shortages that it may depend on."""
+        shortages = self.shortages.list_shortages(_name_variable(id))
+        write_atomically(self.folder / SHORTAGES_FILE.format(id), json.dumps(shortages).encode())
+
         answer = (self.incomplete | self.from_checks | self.from_variables).get(id, ...)
         exercise = self.lesson.exercises[id]
+        if exercise.is_plain or is_plain(answer):
+            self._write_answer(id, self.copies.get(id, answer))
+            self._write_answer(id, answer)
+            return
         verdict = exercise.grade(answer)
         if not verdict.passed and id in self.copies and _is_modified(to_builtin(answer), self.copies[id]):
             verdict = max(verdict, exercise.grade(self.copies[id]), key=lambda verdict: verdict.passed)
-        self._write(id, verdict)
+        self._write_verdict(id, verdict)
 
-    def _write(self, id: str, verdict: Verdict) -> None:
-        write_atomically(self.folder / f"{id}.json", json.dumps(asdict(verdict)).encode())
+    def _write_answer(self, id: str, answer: Any) -> None:
+        with open(self.folder / ANSWERS_FILE.format(id), "a", encoding="utf-8") as file:
+            file.write(f"{dump_answer(answer)}\n")
+
+    def _write_verdict(self, id: str, verdict: Verdict) -> None:
+        write_atomically(self.folder / VERDICT_FILE.format(id), json.dumps(asdict(verdict)).encode())
+
+
+def _name_variable(id: str) -> str:
+    return f"answer_{id.replace('.', '_')}"
 
 
 def _is_modified(answer: Any, copy: Any) -> bool:

@@ -1,7 +1,8 @@
 """Execution and checking of one submitted notebook.
 
 The notebook runs from top to bottom in a new kernel, after the lesson's setup cell. If a cell kills the kernel or
-exceeds the memory limit, the notebook restarts without that cell. An answer that has passed once keeps its point.
+exceeds the limit on memory or files, the notebook restarts without that cell. An answer that has passed once keeps its
+point.
 
 The cells that train on the learner's hardware take time, so they are skipped at first. If an answer then lacks its
 point, the notebook runs again with them. If a name is still undefined, it runs once more with the lesson's original
@@ -11,25 +12,32 @@ cells in front, because students often delete cells after running them.
 import json
 import os
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from threading import Event
+from typing import Any
 
 from ..bundled import notebook
 from ..exercise import Verdict
 from ..hosted import INSTALL_ID
 from ..lesson import Numbers
 from ..notebook import HARDWARE_PREFIX, WIDGET_ID, code_cells, first_line
+from .checker import Checker, CheckStopped
 from .editions import find_exercises, is_mentioned
+from .in_kernel import ANSWERS_FILE, SHORTAGES_FILE, VERDICT_FILE
 from .kernel import Kernel, KernelDied, start_kernel
+from .parameters import pass_parameters
+from .plain_answers import dump_answer
 from .records import list_graded_exercises
 from .workspace import DEFAULT_LIMITS, Limits, Workspace, copy_files, create_workspace
 
 MAX_TEXT_LENGTH = 2_000  # Characters of a note or of a verdict's field, which can quote any amount of output.
-MAX_VERDICT_BYTES = 10**8
+MAX_FILE_BYTES = 10**8
+MAX_SHORTAGES = 10  # Notes for one exercise.
+SHORTAGE_NOTE = "the answer to {id} may depend on a line that could not run: "
 IN_KERNEL = f"__import__('{__package__}.in_kernel', fromlist=[''])"  # Binds no name in the student's namespace.
 COLLECTOR = f"{IN_KERNEL}.get_ipython().answers"
-RESOLVE_PARAMETERS = f"{COLLECTOR}.resolve_parameters()"
+COMPARE_PARAMETERS = f"{COLLECTOR}.compare_parameters()"
 
 
 class Stopped(Exception):
@@ -63,6 +71,7 @@ def judge(
     numbers: Numbers | None = None,
     stop: Event | None = None,
     ids: Sequence[str] = (),
+    checker: Checker | None = None,
 ) -> Judgment:
     """Run a notebook and check its answers.
 
@@ -71,15 +80,22 @@ def judge(
         cells: The source of each code cell, in order.
         source_folder: A folder whose files are copied into the notebook's working directory.
         limits: The limits on the notebook.
-        numbers: The assigned exercise parameters. Defaults to the values in the notebook's setup cell.
+        numbers: The assigned exercise parameters. Those that it omits have their default values.
         stop: An event that cancels grading. Once it is set, `Stopped` is raised instead of running the next cell.
         ids: The ID of each code cell, unless an editor has dropped them.
+        checker: The checker of the answers that are plain data. Defaults to a new one.
 
     Raises:
         SetupFailed: If the lesson's own setup cell fails.
     """
+    if checker is None:
+        with Checker() as checker:
+            return judge(lesson, cells, source_folder, limits, numbers, stop, ids, checker)
+
     original = code_cells(notebook(lesson))
-    runner = _NotebookRunner(lesson, cells, dict(original), source_folder, limits, numbers, stop or Event())
+    runner = _NotebookRunner(
+        lesson, cells, dict(original), source_folder, limits, numbers or {}, stop or Event(), checker
+    )
 
     hardware = {
         text.strip() for id, text in [*original, *zip(ids, cells)] if id.startswith((HARDWARE_PREFIX, WIDGET_ID))
@@ -91,7 +107,8 @@ def judge(
 
     errors = judgment.notes + [judgment.verdicts[id].yours for id in judgment.missing]
     if judgment.missing and any("NameError" in error for error in errors):
-        restored = [text for id, text in original if not id.startswith((INSTALL_ID, "stub", "check", "race-"))]
+        omitted = (INSTALL_ID, "stub", "check", "race-")
+        restored = [text for id, text in original if id != "setup" and not id.startswith(omitted)]
         judgment = runner.run([*restored, *cells])
     return judgment
 
@@ -106,25 +123,32 @@ class _NotebookRunner:
         original: dict[str, str],
         source_folder: Path | None,
         limits: Limits,
-        numbers: Numbers | None,
+        numbers: Numbers,
         stop: Event,
+        checker: Checker,
     ) -> None:
         self.lesson = lesson
-        self.setup = original["setup"]
+        self.setup = pass_parameters(original["setup"], lesson, numbers)
         self.source_folder = source_folder
         self.limits = limits
         self.numbers = numbers
         self.stop = stop
+        self.checker = checker
         self.course_seconds = max(limits.seconds, DEFAULT_LIMITS.seconds)  # For code that the student did not write.
 
         unchanged = {text.strip() for text in original.values()}
         self.own_cells = {cell for cell in cells if cell.strip() not in unchanged}
-        self.verdicts = {id: exercise.grade(...) for id, exercise in find_exercises(lesson, cells).items()}
-        self.checks = {f"{COLLECTOR}.judge({id!r})": id for id in self.verdicts}
+        self.exercises = find_exercises(lesson, cells)
+        self.verdicts = {id: exercise.grade(...) for id, exercise in self.exercises.items()}
+        self.checks = {f"{COLLECTOR}.submit({id!r})": id for id in self.verdicts}
+        self.plain_verdicts: dict[str, dict[str, Verdict]] = {  # By exercise and answer, so that none is checked twice.
+            id: {dump_answer(...): verdict} for id, verdict in self.verdicts.items()
+        }
+        self.shortages: dict[str, list[str]] = {}
 
     def run(self, cells: Iterable[str]) -> Judgment:
         """Run the cells, and then check each answer that has not passed yet."""
-        steps = [*cells, RESOLVE_PARAMETERS, *self.checks]
+        steps = [*cells, COMPARE_PARAMETERS, *self.checks]
         skipped: list[str] = []
         while True:  # Each restart drops a step.
             with (
@@ -145,6 +169,9 @@ class _NotebookRunner:
         attempted = [id for id in self.verdicts if self.verdicts[id].tried or is_mentioned(id, self.own_cells)]
         graded = list_graded_exercises(self.lesson)
         missing = [id for id in attempted if id in graded and not self.verdicts[id].passed]
+        for id in attempted:
+            if not self.verdicts[id].passed:
+                notes += [SHORTAGE_NOTE.format(id=id) + shortage for shortage in self.shortages.get(id, [])]
         return Judgment(dict(self.verdicts), [note[:MAX_TEXT_LENGTH] for note in skipped + notes], missing)
 
     def _set_up(self, kernel: Kernel, workspace: Workspace) -> None:
@@ -162,36 +189,67 @@ class _NotebookRunner:
             kernel.exclude_files()
 
     def _run_step(self, kernel: Kernel, workspace: Workspace, code: str) -> str:
-        """Run a cell or a check, collect the verdicts that it has written, and return its error."""
+        """Run a cell or a check, collect what it has written, and return its error."""
         if code in self.checks and self.verdicts[self.checks[code]].passed:
             return ""
         try:
             return kernel.run(code, self.limits.seconds if code in self.own_cells else self.course_seconds)
         finally:
+            for id in self.verdicts:
+                if not self.verdicts[id].passed and not self.stop.is_set():
+                    self._collect(id, workspace.folder)
             if self.stop.is_set():  # Canceling kills the kernel, which must not count against the student.
                 raise Stopped
-            for id, verdict in self.verdicts.items():
-                file = workspace.folder / f"{id}.json"
-                if not verdict.passed and file.exists():
-                    self.verdicts[id] = _read_verdict(file)
+
+    def _collect(self, id: str, folder: Path) -> None:
+        """Update an exercise's verdict from the files that the kernel has written since the last call."""
+        if text := _take_file(folder / SHORTAGES_FILE.format(id)):
+            self.shortages[id] = list(map(str, json.loads(text)[:MAX_SHORTAGES]))
+        # A kernel that was killed may have left an incomplete last line.
+        if answers := _take_file(folder / ANSWERS_FILE.format(id)).split("\n")[:-1]:
+            self.verdicts[id] = self._check_plain(id, answers)
+        is_decided = self.exercises[id].is_plain or self.verdicts[id].passed
+        if not is_decided and (text := _take_file(folder / VERDICT_FILE.format(id))):
+            self.verdicts[id] = _to_verdict(json.loads(text))
+
+    def _check_plain(self, id: str, answers: Sequence[str]) -> Verdict:
+        """Return the verdict on an answer that passes, or else on the last one."""
+        known = self.plain_verdicts[id]
+        if new := [answer for answer in dict.fromkeys(answers) if answer not in known]:
+            try:
+                known |= self.checker.check(id, self.numbers, new, self.course_seconds, self.limits.memory, self.stop)
+            except CheckStopped as reason:
+                return _explain_unfinished(str(reason))
+        passed = (known[answer] for answer in answers if answer in known and known[answer].passed)
+        return _to_verdict(asdict(next(passed, None) or known[answers[-1]]))
 
     def _report(self, code: str, outcome: str, error: str) -> list[str]:
         """Return the notes on a step that has failed. For a check, the error becomes the verdict instead."""
         if id := self.checks.get(code):
-            hint = "The check of your answer did not finish."
-            verdict = Verdict(False, "an answer that can be checked", error[:MAX_TEXT_LENGTH], hint)
             if not self.verdicts[id].passed:  # It may have passed just before the limit.
-                self.verdicts[id] = verdict
+                self.verdicts[id] = _explain_unfinished(error)
             return []
-        if code == RESOLVE_PARAMETERS:
+        if code == COMPARE_PARAMETERS:
             return [error.removeprefix("ValueError: ")]
         return [f"the cell starting with “{first_line(code)[:80]}” {outcome} {error}"]
 
 
-def _read_verdict(file: Path) -> Verdict:
-    """Read a verdict from the student's kernel, enforcing the types and lengths that the reports rely on."""
+def _explain_unfinished(error: str) -> Verdict:
+    hint = "The check of your answer did not finish."
+    return Verdict(False, "an answer that can be checked", error[:MAX_TEXT_LENGTH], hint)
+
+
+def _take_file(file: Path) -> str:
+    """Read and delete a file that the student's kernel has written. Return "" if there is none."""
+    if not file.exists():
+        return ""
     # The grader is not confined, so it must neither follow a link to another file nor wait on a pipe.
     with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), encoding="utf-8") as stream:
-        fields = json.loads(stream.read(MAX_VERDICT_BYTES))
+        file.unlink()
+        return stream.read(MAX_FILE_BYTES)
+
+
+def _to_verdict(fields: dict[str, Any]) -> Verdict:
+    """Build a verdict with the types and lengths that the reports rely on."""
     expected, yours, hint = (str(fields[name])[:MAX_TEXT_LENGTH] for name in ("expected", "yours", "hint"))
     return Verdict(bool(fields["passed"]), expected, yours, hint, tried=bool(fields["tried"]))

@@ -1,15 +1,18 @@
 """Parsing of submitted notebooks, regardless of file name or the program that saved them."""
 
+import ast
 import json
 import re
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from statistics import mode
+from typing import Any
 
+from ..exercise import Verdict
 from ..lesson import LESSONS, Numbers
 from .records import get_exercises
 
@@ -18,7 +21,7 @@ ANSWER_LESSON = re.compile(r"answer_(\d\d)_\d")
 ANSWER_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *= *[^=\s])", re.MULTILINE)
 NON_STUB_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *=)(?! *= *\.\.\.)", re.MULTILINE)
 ANSWER_DEFINITION = re.compile(r"^(?:def |class )?answer_(\d+_\d+)\b(?! *= *\.\.\.)", re.MULTILINE)
-PARAMETERS = re.compile(r"""course\.open\(["']\d\d["'](?:\)|, *numbers=(\{[^()]{0,900}\}))""")
+OPEN_CALL = re.compile(r"^[^#\n]{0,200}?\b(course\.open\([^()]{1,2000}\))", re.MULTILINE)
 SEED_VERSION_KEY = "minilayup_seed_version"  # In the metadata of a handout with individual parameters.
 SEED_VERSION = 2
 
@@ -44,7 +47,7 @@ class Notebook:
         is_individual: Whether its handout was exported with `Entry.seed`. If not, it may use an earlier release's seed.
         python_version: The major and minor version of the Python that ran it, or () if it records none.
         ids: The ID of each code cell.
-        outputs: The saved outputs of each cell.
+        outputs: The saved outputs of each code cell.
         origin: The name of the submitted file that it is or was unpacked from.
     """
 
@@ -62,6 +65,15 @@ class Notebook:
     def shows(self, line: str) -> bool:
         """Return whether the saved outputs contain a text of at most one line."""
         return json.dumps(line)[1:-1] in self._serialized_outputs
+
+    def shows_verdict(self, id: str, verdict: Verdict) -> bool:
+        """Return whether the saved outputs have this verdict on an exercise, from after its answer last changed."""
+        name = f"answer_{id.replace('.', '_')}"
+        change = re.compile(rf"\b{name}\b[^\n#=]{{0,200}}=|\b(?:def|class) {name}\b")
+        start = max((index for index, cell in enumerate(self.code) if change.search(cell)), default=0)
+        saved = json.dumps(self.outputs[start:]).replace('", "', "")  # Jupyter stores a text as a list of lines.
+        # The hint is left out, because another release may word it differently.
+        return json.dumps(f"{id} {replace(verdict, hint='')}\n")[1:-1] in saved
 
     @cached_property
     def _serialized_outputs(self) -> str:
@@ -83,7 +95,7 @@ def read_notebook(file: Path, origin: str = "") -> Notebook:
         is_individual = metadata.get(SEED_VERSION_KEY) == SEED_VERSION
         cells = [(cell["cell_type"], "".join(cell["source"]).replace("\r\n", "\n")) for cell in document["cells"]]
         ids = [str(cell.get("id")) for cell in document["cells"] if cell["cell_type"] == "code"]
-        outputs = [cell.get("outputs") for cell in document["cells"]]
+        outputs = [cell.get("outputs") for cell in document["cells"] if cell["cell_type"] == "code"]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
         raise Unreadable(_explain_parse_error(error)) from None
 
@@ -112,7 +124,7 @@ def read_notebook(file: Path, origin: str = "") -> Notebook:
         lesson=lesson,
         code=code,
         notes=notes,
-        parameters=_find_parameters(code),
+        parameters=_find_parameters(lesson, code),
         is_individual=is_individual,
         python_version=_find_python_version(metadata.get("language_info")),
         ids=ids,
@@ -127,13 +139,16 @@ def _find_python_version(language_info: object) -> tuple[int, ...]:
     return tuple(map(int, match.groups())) if match else ()
 
 
-def _find_parameters(cells: Iterable[str]) -> Numbers | None:
-    """Return the exercise parameters that a handout's setup cell passes to ``course.open``."""
-    for cell in cells:
-        if match := PARAMETERS.search(cell):
-            with suppress(json.JSONDecodeError):  # The student has edited them.
-                parameters: Numbers = json.loads((match[1] or "{}").replace("'", '"'))
-                return parameters
+def _find_parameters(lesson: str, cells: Iterable[str]) -> Numbers | None:
+    """Return the exercise parameters that a handout's setup cell passes to ``course.open``, however it is formatted."""
+    for call in (call for cell in cells for call in OPEN_CALL.findall(cell)):
+        with suppress(SyntaxError, ValueError, TypeError, AttributeError):  # The student has edited the call.
+            tree: Any = ast.parse(call, mode="eval").body
+            arguments = dict(zip(("number", "seed", "numbers"), tree.args))
+            arguments |= {keyword.arg: keyword.value for keyword in tree.keywords}
+            if ast.literal_eval(arguments.get("number", "None")) == lesson:
+                numbers = ast.literal_eval(arguments.get("numbers", "None")) or {}
+                return {id: dict(values) for id, values in numbers.items()}
     return None
 
 

@@ -85,6 +85,11 @@ def select_parameters(parameters: Numbers, lesson: str) -> Numbers:
     return {id: dict(values) for id, values in parameters.items() if id.startswith(lesson) and values}
 
 
+def pass_parameters(setup: str, lesson: str, parameters: Numbers) -> str:
+    """Return the source of a lesson's setup cell, changed to open the lesson with these exercise parameters."""
+    return setup.replace(f'open("{lesson}")', f'open("{lesson}", numbers={json.dumps(parameters)})')
+
+
 def derive_legacy_seed(row: Mapping[str, str]) -> str:
     """Return the seed that release ce1e980 derived from a roster row. Its handouts depend on these exact rules.
 

@@ -145,7 +145,7 @@ def _create_venv(path: Path) -> Path:
 
     pip sees the grader's packages as installed, but cannot remove them because they are outside the new environment.
     """
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(path)], check=True)
+    subprocess.run([sys.executable, "-I", "-m", "venv", "--without-pip", str(path)], check=True)
     site_packages = next(path.glob("lib/*/site-packages"))
     lines = [f"import site; site.addsitedir({folder!r})\n" for folder in site.getsitepackages()]
     (site_packages / "grader.pth").write_text("".join(lines), encoding="utf-8")

@@ -166,6 +166,7 @@ EXERCISES = [
         5,
         _check_throughput,
         asked=STRAGGLER_PARAMETERS,
+        is_plain=True,
     ),
     Exercise("00.2", "Make a run reproducible", "repair", 15, _check_reproducible),
     Exercise(
@@ -175,5 +176,6 @@ EXERCISES = [
         10,
         _check_straggler_design,
         graded=False,
+        is_plain=True,
     ),
 ]

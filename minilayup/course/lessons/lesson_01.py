@@ -329,7 +329,17 @@ def _check_mlp_design(answer: Any) -> str:
 
 
 EXERCISES = [
-    Exercise("01.1", "Compute the peak activation memory", "predict", 10, _check_peak_memory, asked=MEMORY_PARAMETERS),
+    Exercise(
+        "01.1",
+        "Compute the peak activation memory",
+        "predict",
+        10,
+        _check_peak_memory,
+        asked=MEMORY_PARAMETERS,
+        is_plain=True,
+    ),
     Exercise("01.2", "Fix three bugs in an optimizer", "repair", 25, _check_sgd),
-    Exercise("01.3", "Design an MLP with a FLOP ratio near 2", "design", 15, _check_mlp_design, graded=False),
+    Exercise(
+        "01.3", "Design an MLP with a FLOP ratio near 2", "design", 15, _check_mlp_design, graded=False, is_plain=True
+    ),
 ]

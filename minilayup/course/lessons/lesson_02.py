@@ -398,8 +398,16 @@ def _check_batch_sizes(answer: Any) -> str:
 
 
 EXERCISES = [
-    Exercise("02.1", "Throughput with two stragglers", "predict", 10, _check_throughput, asked=THROUGHPUT_PARAMETERS),
+    Exercise(
+        "02.1",
+        "Throughput with two stragglers",
+        "predict",
+        10,
+        _check_throughput,
+        asked=THROUGHPUT_PARAMETERS,
+        is_plain=True,
+    ),
     Exercise("02.2", "Fix three bugs in a synchronous worker", "repair", 30, _check_worker),
-    Exercise("02.3", "Balance the load", "design", 10, _check_batch_sizes, graded=False),
+    Exercise("02.3", "Balance the load", "design", 10, _check_batch_sizes, graded=False, is_plain=True),
     Exercise("02.4", "Data-parallel SGD with torch.distributed", "write", 30, check_training_loop, edition=2),
 ]

@@ -183,7 +183,15 @@ def _check_worst_order(answer: Any) -> str:
 
 
 EXERCISES = [
-    Exercise("03.1", "Trace an interleaving", "predict", 10, _check_interleavings, asked=INTERLEAVING_PARAMETERS),
+    Exercise(
+        "03.1",
+        "Trace an interleaving",
+        "predict",
+        10,
+        _check_interleavings,
+        asked=INTERLEAVING_PARAMETERS,
+        is_plain=True,
+    ),
     Exercise("03.2", "Fix two locking bugs", "repair", 25, _check_locking),
-    Exercise("03.3", "The worst interleaving", "design", 10, _check_worst_order, graded=False),
+    Exercise("03.3", "The worst interleaving", "design", 10, _check_worst_order, graded=False, is_plain=True),
 ]

@@ -189,8 +189,24 @@ def _diagnose_trajectory(trajectory: Any, tau: int, lr: float, steps: int) -> No
 
 STUB = "worker view copy deepcopy threads NotImplementedError"
 EXERCISES = [
-    Exercise("04.1", "How many workers are stable?", "predict", 10, _check_worker_count, asked=STABILITY_PARAMETERS),
-    Exercise("04.2", "Tune Hogwild! for eight workers", "design", 25, _check_learning_rate, asked=ACCURACY_PARAMETERS),
+    Exercise(
+        "04.1",
+        "How many workers are stable?",
+        "predict",
+        10,
+        _check_worker_count,
+        asked=STABILITY_PARAMETERS,
+        is_plain=True,
+    ),
+    Exercise(
+        "04.2",
+        "Tune Hogwild! for eight workers",
+        "design",
+        25,
+        _check_learning_rate,
+        asked=ACCURACY_PARAMETERS,
+        is_plain=True,
+    ),
     Exercise("04.3", "The gradient that is never stale", "repair", 15, _check_delayed_descent, graded=False),
     Exercise("04.4", "Hogwild! with threads", "write", 30, check_hogwild, edition=2, stub=STUB),
 ]

@@ -130,8 +130,10 @@ def _check_middle_layers(answer: Any) -> str:
 
 
 EXERCISES = [
-    Exercise("05.1", "Peak gradient memory", "predict", 10, _check_peak_memory, asked=MEMORY_PARAMETERS),
+    Exercise("05.1", "Peak gradient memory", "predict", 10, _check_peak_memory, asked=MEMORY_PARAMETERS, is_plain=True),
     Exercise("05.2", "Repair a layer-wise optimizer", "repair", 30, check_repaired_hook),
-    Exercise("05.3", "When the last layer gains nothing", "design", 10, _check_middle_layers, graded=False),
+    Exercise(
+        "05.3", "When the last layer gains nothing", "design", 10, _check_middle_layers, graded=False, is_plain=True
+    ),
     Exercise("05.4", "Layer-wise SGD with momentum", "write", 15, check_momentum_hook, graded=False),
 ]

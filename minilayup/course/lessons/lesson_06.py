@@ -305,7 +305,8 @@ EXERCISES = [
         10,
         _check_prediction,
         asked=LAYOUT_PARAMETERS,
+        is_plain=True,
     ),
-    Exercise("06.2", "Configure two machines", "design", 25, _check_layouts),
+    Exercise("06.2", "Configure two machines", "design", 25, _check_layouts, is_plain=True),
     Exercise("06.3", "Repair a view pool", "repair", 20, _check_view_pool, graded=False),
 ]

@@ -166,7 +166,7 @@ CONSENSUS_PARAMETERS = {
     "x2": Asked("worker 2's is {:g}", 3, (5,)),
 }
 EXERCISES = [
-    Exercise("08.1", "A lost message", "predict", 10, _check_lost_message, asked=CONSENSUS_PARAMETERS),
+    Exercise("08.1", "A lost message", "predict", 10, _check_lost_message, asked=CONSENSUS_PARAMETERS, is_plain=True),
     Exercise("08.2", "Averaging with unequal shards", "repair", 25, _check_weighted_exchange),
     Exercise("08.3", "Design a topology", "design", 20, _check_graph, graded=False),
 ]

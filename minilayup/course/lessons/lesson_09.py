@@ -206,7 +206,9 @@ TRAFFIC_PARAMETERS = {"megabytes": Asked("at most **{:g} MB**", 40, (30, 35))}
 WORKER_STUB = "on_layer view batch batches loss forward backward"
 STEP_STUB = "step NotImplementedError"
 EXERCISES = [
-    Exercise("09.1", "A straggler's effective weight", "predict", 10, _check_shares, asked=SLOWDOWN_PARAMETERS),
+    Exercise(
+        "09.1", "A straggler's effective weight", "predict", 10, _check_shares, asked=SLOWDOWN_PARAMETERS, is_plain=True
+    ),
     Exercise("09.2", "Train on a communication budget", "design", 25, _check_method_design, asked=TRAFFIC_PARAMETERS),
     Exercise("09.3", "Repair layer-wise push-sum", "repair", 15, _check_push_sum, graded=False),
     Exercise("09.4", "LayUp on the virtual clock", "write", 20, check_layup, graded=False, stub=WORKER_STUB),

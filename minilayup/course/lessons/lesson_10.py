@@ -222,8 +222,8 @@ MFU_PARAMETERS = {
     "speed": Asked("at {:,g} samples per second", 1_500, (1_000, 2_000)),
 }
 EXERCISES = [
-    Exercise("10.1", "Compute the MFU", "predict", 10, _check_mfu, asked=MFU_PARAMETERS),
+    Exercise("10.1", "Compute the MFU", "predict", 10, _check_mfu, asked=MFU_PARAMETERS, is_plain=True),
     Exercise("10.2", "Fix a GPU timer", "repair", 15, _check_timing),
-    Exercise("10.3", "How many workers for one GPU?", "design", 20, _check_gpu_sharing, graded=False),
+    Exercise("10.3", "How many workers for one GPU?", "design", 20, _check_gpu_sharing, graded=False, is_plain=True),
     Exercise("10.4", "Overlap copies with computation", "write", 30, check_prefetch, edition=2),
 ]

@@ -188,7 +188,15 @@ TRAFFIC_PARAMETERS = {
     "steps": Asked("{:g} local steps", 50, (20,), is_integer=True),
 }
 EXERCISES = [
-    Exercise("11.1", "Predict the communication volume", "predict", 10, _check_traffic, asked=TRAFFIC_PARAMETERS),
+    Exercise(
+        "11.1",
+        "Predict the communication volume",
+        "predict",
+        10,
+        _check_traffic,
+        asked=TRAFFIC_PARAMETERS,
+        is_plain=True,
+    ),
     Exercise("11.2", "Fix a perplexity computation", "repair", 20, _check_perplexity),
-    Exercise("11.3", "Choose the number of local steps", "design", 15, _check_local_steps, graded=False),
+    Exercise("11.3", "Choose the number of local steps", "design", 15, _check_local_steps, graded=False, is_plain=True),
 ]

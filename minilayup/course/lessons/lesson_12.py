@@ -126,7 +126,7 @@ def _check_method_design(answer: Any) -> str:
 
 
 EXERCISES = [
-    Exercise("12.1", "The pipeline bubble", "predict", 10, _check_bubble, asked=PIPELINE_PARAMETERS),
+    Exercise("12.1", "The pipeline bubble", "predict", 10, _check_bubble, asked=PIPELINE_PARAMETERS, is_plain=True),
     Exercise("12.2", "Block-local learning", "write", 25, check_block_learning),
     Exercise("12.3", "Training on a memory budget", "design", 20, _check_method_design, graded=False),
 ]

@@ -304,8 +304,26 @@ def _check_probability(answer: Any) -> str:
 
 
 EXERCISES = [
-    Exercise("13.1", "Predict a stationary variance", "predict", 10, _check_variance, asked=VARIANCE_PARAMETERS),
+    Exercise(
+        "13.1",
+        "Predict a stationary variance",
+        "predict",
+        10,
+        _check_variance,
+        asked=VARIANCE_PARAMETERS,
+        is_plain=True,
+    ),
     Exercise("13.2", "Measure κ by power iteration", "write", 30, _check_kappa),
-    Exercise("13.3", "The largest learning rate for a noise floor", "design", 15, _check_floor, graded=False),
-    Exercise("13.4", "An exchange probability for a drift budget", "design", 10, _check_probability, graded=False),
+    Exercise(
+        "13.3", "The largest learning rate for a noise floor", "design", 15, _check_floor, graded=False, is_plain=True
+    ),
+    Exercise(
+        "13.4",
+        "An exchange probability for a drift budget",
+        "design",
+        10,
+        _check_probability,
+        graded=False,
+        is_plain=True,
+    ),
 ]

@@ -189,7 +189,7 @@ SEED_PARAMETERS = {
     "deviation": Asked("s = {:g}. How many", 0.2, (0.25, 0.3)),
 }
 EXERCISES = [
-    Exercise("99.1", "How many seeds?", "predict", 10, _check_seed_count, asked=SEED_PARAMETERS),
+    Exercise("99.1", "How many seeds?", "predict", 10, _check_seed_count, asked=SEED_PARAMETERS, is_plain=True),
     Exercise("99.2", "One claim, two conditions", "design", 25, _check_two_conditions),
     Exercise("99.3", "Optional stopping", "repair", 15, _check_significance_test, graded=False),
 ]

@@ -19,11 +19,9 @@ forked = pytest.mark.usefixtures("forked_kernels")
 # Grades the cells above it, which saves running each lesson a second time. A failure becomes a note.
 ASSERT_UNATTEMPTED = """
 def assert_unattempted(collector):
-    import json
-
-    for id in collector.lesson.exercises:
-        collector.judge(id)
-        assert not json.loads((collector.folder / f"{id}.json").read_text("utf-8"))["tried"], id
+    answers = collector.incomplete | collector.from_checks | collector.from_variables
+    for id, answer in answers.items():
+        assert not collector.lesson.exercises[id].grade(answer).tried, id
 
 assert_unattempted(get_ipython().answers)
 """
@@ -66,8 +64,8 @@ def test_unrelated_cells_and_errors_cost_no_points(tmp_path):
     result = judge("04", [*original.values(), *student_cells], tmp_path)
     assert "04.1" in list_passed(result)
     notes = " ".join(result.notes)
-    assert all(word in notes for word in ("name = input", "FileNotFoundError", "SyntaxError"))
-    assert "largest" not in notes
+    assert all(word in notes for word in ("SyntaxError", "SystemExit"))
+    assert not any(word in notes for word in ("largest", "input", "FileNotFoundError"))
 
 
 @forked
@@ -137,9 +135,9 @@ def test_assigned_parameters_override_those_in_notebook():
     # With η = 0.04 instead of 0.05, the correct answer to 04.1 is 10 workers.
     parameters = {"04.1": {"lr": 0.04}}
     setup = read_cells("04")["setup"].replace('course.open("04")', f'course.open("04", numbers={parameters})')
-    assert list_passed(judge("04", [setup, "answer_04_1 = 10"])) == ["04.1"]
-    assert list_passed(judge("04", ["answer_04_1 = 10"], numbers=parameters)) == ["04.1"]
-    result = judge("04", [setup, "answer_04_1 = 10"], numbers={"04.1": {"lr": 0.06}})
+    result = judge("04", ["answer_04_1 = 10"], numbers=parameters)
+    assert (list_passed(result), result.notes) == (["04.1"], [])
+    result = judge("04", [setup, "answer_04_1 = 10"])
     assert list_passed(result) == []
     assert result.notes == [MISMATCH_NOTE.format(lesson="04")]
 

@@ -2,13 +2,14 @@
 
 import json
 import sys
+import zipfile
 from dataclasses import replace
 
 import pytest
 
 from minilayup.course.exercise import CHECK_FAILED_HINT, EXPECTED_NO_ERROR, TIMEOUT_HINT, Verdict
 from minilayup.course.grading import runner
-from minilayup.course.grading.judge import Judgment
+from minilayup.course.grading.judge import SHORTAGE_NOTE, Judgment
 from minilayup.course.grading.records import MISMATCH_NOTE
 from tests.course.grading.harness import CANVAS_ROSTER, Course, judge_without_kernel, make_notebook, solve
 from tests.course.grading.test_judge import read_cells, read_solutions
@@ -22,12 +23,15 @@ PASSED = Verdict(True, "right", "right")
 WRONG = Verdict(False, "right", "wrong")
 
 
-def grade_one(course, monkeypatch, notes=(), verdict=WRONG, version=SAME, outputs=()):
+def grade_one(course, monkeypatch, notes=(), verdict=WRONG, version=SAME, outputs=(), later=""):
     """Grade a notebook that passes 04.1 and has this verdict on 04.2. Return the reasons why its grade is open."""
     judgment = Judgment({"04.1": PASSED, "04.2": verdict}, list(notes), [] if verdict.passed else ["04.2"])
     monkeypatch.setattr(runner, "judge", lambda *arguments, **options: judgment)
     cell = {"cell_type": "code", "source": "answer_04_2 = 1", "outputs": outputs}
-    document = {"cells": [cell], "metadata": {"language_info": {"version": version}}}
+    document = {
+        "cells": [cell, {"cell_type": "code", "source": later}],
+        "metadata": {"language_info": {"version": version}},
+    }
     course.put("in/berganna_101_9001_a.ipynb", json.dumps(document))
 
     result = course.run("grade", course.folder / "in", "--out", course.out, exit_code=None)
@@ -84,6 +88,37 @@ def test_deadlock_that_the_student_has_seen_is_final(course, monkeypatch):
 def test_error_that_cost_no_point_and_wrong_answer_of_a_newer_python_are_final(course, monkeypatch):
     assert not grade_one(course, monkeypatch, [TIMEOUT, NO_PANDAS], PASSED)
     assert not grade_one(course, monkeypatch, version=NEWER)
+
+
+@pytest.mark.parametrize(
+    ("saved", "later", "is_open"),
+    [
+        (f"04.2 {replace(WRONG, hint='An earlier wording.')}\n", "print(answer_04_2)", False),
+        (f"04.2 {WRONG}\n".splitlines(keepends=True), "", False),
+        (f"04.2 {WRONG}\n", "answer_04_2['lr'] = slow()", True),  # The student has not checked the new answer.
+        (f"04.2 {WRONG} in another way\n", "", True),
+        (f"04.1 {WRONG}\n", "", True),
+    ],
+)
+def test_answer_that_fails_as_its_saved_output_shows_is_final(course, monkeypatch, saved, later, is_open):
+    assert bool(grade_one(course, monkeypatch, [TIMEOUT], outputs=[{"text": saved}], later=later)) == is_open
+
+
+@pytest.mark.parametrize(("id", "is_open"), [("04.2", True), ("04.1", False)])
+def test_shortage_leaves_only_its_own_exercise_in_doubt(course, monkeypatch, id, is_open):
+    assert bool(grade_one(course, monkeypatch, [SHORTAGE_NOTE.format(id=id) + NO_PANDAS])) == is_open
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [(TIMEOUT, "--seconds"), (NO_PANDAS, "install"), ("ImportError: no name 'x' in 'minilayup'", "Grade it with")],
+)
+def test_feedback_has_the_cause_of_an_open_grade_but_not_the_advice(course, monkeypatch, error, advice):
+    assert advice in grade_one(course, monkeypatch, [error])
+    texts = [file.read_text("utf-8") for file in course.out.glob("feedback*/*/feedback.txt")]
+    with zipfile.ZipFile(course.out / "canvas/04.zip") as archive:
+        texts += [archive.read(name).decode() for name in archive.namelist()]
+    assert [(f"stays open: {error}" in text, advice in text) for text in texts] == [(True, False)] * 3
 
 
 SAW_ERROR = {"output_type": "error", "ename": "ModuleNotFoundError", "evalue": "No module named 'pandas'"}
@@ -251,7 +286,7 @@ class TestInKernel:
         cells = [
             f"{read_solutions('11')}\nimport sys\nsys.path.append({str(tmp_path / 'packages')!r})",
             "first, second = answer_11_1, answer_11_2\nanswer_11_1 = 0",
-            "import in_cell\nanswer_11_1 = first",
+            "import in_cell\nanswer_11_1 = in_cell and first",
             "def answer_11_2(*arguments):\n    import in_answer\n    return second(*arguments)",
         ]
         course.put("in/Anna Berg/a.ipynb", make_notebook(*cells))
@@ -262,6 +297,16 @@ class TestInKernel:
             course.put(f"packages/{module}.py", "")
         course.grade("in")
         assert course.points() == [("Anna Berg", "2")]
+
+    def test_colab_lines_prompts_and_unused_imports_decide_no_grade(self, tmp_path):
+        course = Course(tmp_path)
+        start = "from google.colab import drive\ndrive.mount('/content/drive')\nimport seaborn\nname = input()\n"
+        course.put("in/Anna Right/a.ipynb", make_notebook(start + self.RIGHT))
+        course.put("in/Ben Wrong/a.ipynb", make_notebook(start + self.RIGHT.replace("139", "1")))
+        course.put("in/Cleo Typed/a.ipynb", make_notebook(start + self.RIGHT.replace("139", "int(input())")))
+        output = course.grade("in", exit_code=1)
+        assert course.points() == [("Anna Right", "1"), ("Ben Wrong", "0"), ("Cleo Typed", "")]
+        assert "stays open: input() got no answer" in output
 
     def test_error_cannot_have_cost_the_point_of_an_untouched_exercise(self, tmp_path):
         course = Course(tmp_path)
