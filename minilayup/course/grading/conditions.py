@@ -18,6 +18,10 @@ NO_INPUT = "input() got no answer"
 # The Jupyter protocol and the verdicts carry an error only as text.
 MISSING_NAME = r"(?:ImportError: |ModuleNotFoundError: |module '[\w.]+' has no attribute )"
 LIBRARY_NAME = f"(?=.*'minilayup){MISSING_NAME}.*"
+MISSING_RESOURCE = (
+    r"(?:\[Errno -?\d+\]|(?:OS|URL|FileNotFound)Error: |Error downloading|(?:with|No) CUDA|no NVIDIA"
+    r"|Parent directory |Exception: File `).*"  # These two are from torch.save and %run.
+)
 
 # Each pattern has an explanation or advice. These errors mean that the grader lacks something that the student has.
 SHORTAGES = {
@@ -25,8 +29,7 @@ SHORTAGES = {
     f"{MISSING_NAME}.*": INSTALL,
     r"UsageError: .*magic.*": "The grader has only IPython's own magic commands",
     re.escape(NO_INPUT): "The grader has no keyboard",
-    r"(?:\[Errno -?\d+\]|(?:OS|URL|FileNotFound)Error: |Error downloading|Parent directory |Exception: File `|(?:with|No) CUDA"
-    r"|no NVIDIA).*": "A submission has no network, no GPU and only its own files, and needs free disk space",
+    MISSING_RESOURCE: "A submission has no network, no GPU and only its own files, and needs free disk space",
 }
 CONDITIONS = {
     "the code (?:ran for more than|did not stop).*": RAISE_SECONDS,

@@ -100,8 +100,9 @@ class AnswerCollector:
         if self.lesson.exercises[id].grade(answer).tried:
             self.incomplete[id] = answer
 
-    def compare_parameters(self) -> None:
-        """Raise a `ValueError` if the notebook has last opened the lesson with other exercise parameters."""
+    def on_notebook_finished(self) -> None:
+        """Stop skipping statements, and raise a `ValueError` if the notebook's lesson has other exercise parameters."""
+        self.shortages.stop()
         opened = [value for value in self.shell.user_ns.values() if isinstance(value, Lesson)]
         own = next((lesson for lesson in reversed(opened) if lesson.number == self.lesson.number), self.lesson)
         if any(own.exercises[id].asks != exercise.asks for id, exercise in self.lesson.exercises.items()):

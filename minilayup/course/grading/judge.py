@@ -37,7 +37,7 @@ MAX_SHORTAGES = 10  # Notes for one exercise.
 SHORTAGE_NOTE = "the answer to {id} may depend on a line that could not run: "
 IN_KERNEL = f"__import__('{__package__}.in_kernel', fromlist=[''])"  # Binds no name in the student's namespace.
 COLLECTOR = f"{IN_KERNEL}.get_ipython().answers"
-COMPARE_PARAMETERS = f"{COLLECTOR}.compare_parameters()"
+FINISH = f"{COLLECTOR}.on_notebook_finished()"
 
 
 class Stopped(Exception):
@@ -128,7 +128,7 @@ class _NotebookRunner:
         checker: Checker,
     ) -> None:
         self.lesson = lesson
-        self.setup = pass_parameters(original["setup"], lesson, numbers)
+        self.setup = f"{pass_parameters(original['setup'], lesson, numbers)}\n{COLLECTOR}.shortages.start()"
         self.source_folder = source_folder
         self.limits = limits
         self.numbers = numbers
@@ -148,7 +148,7 @@ class _NotebookRunner:
 
     def run(self, cells: Iterable[str]) -> Judgment:
         """Run the cells, and then check each answer that has not passed yet."""
-        steps = [*cells, COMPARE_PARAMETERS, *self.checks]
+        steps = [*cells, FINISH, *self.checks]
         skipped: list[str] = []
         while True:  # Each restart drops a step.
             with (
@@ -229,7 +229,7 @@ class _NotebookRunner:
             if not self.verdicts[id].passed:  # It may have passed just before the limit.
                 self.verdicts[id] = _explain_unfinished(error)
             return []
-        if code == COMPARE_PARAMETERS:
+        if code == FINISH:
             return [error.removeprefix("ValueError: ")]
         return [f"the cell starting with “{first_line(code)[:80]}” {outcome} {error}"]
 

@@ -31,9 +31,16 @@ class ShortageTracker:
         self._marks: dict[str, str] = {}  # For each marked variable, its shortage.
         self._unnamed: list[str] = []  # The shortages of statements that can define any name, such as %run.
         self._num_prompts = 0
-        shell.run_code = self._run_statement
         shell.kernel.raw_input = self._on_prompt
         shell.kernel.getpass = self._on_prompt
+
+    def start(self) -> None:
+        """Run the statements from the next one on."""
+        self._shell.run_code = self._run_statement
+
+    def stop(self) -> None:
+        """Leave the statements to the shell again, so that no error of the grader's own is skipped."""
+        del self._shell.run_code
 
     def list_shortages(self, name: str) -> list[str]:
         """Return the shortages that a variable's value may depend on."""
@@ -79,8 +86,7 @@ class ShortageTracker:
                 self._sources[name] |= reads
 
         if shortage := shortage or (NO_INPUT if self._num_prompts else ""):
-            # The statement may also have changed an object that it only reads, such as a list or a module.
-            mutable = {name for name in needed if name in namespace and _is_mutable(namespace[name])}
+            mutable = {name for name in needed if name in namespace and _may_change(namespace[name], shortage)}
             self._marks |= dict.fromkeys(writes | mutable, shortage)
         return False
 
@@ -130,5 +136,8 @@ def _is_shortage(error: str) -> bool:
     return any(re.search(pattern, error) for pattern in SHORTAGES)
 
 
-def _is_mutable(value: object) -> bool:
+def _may_change(value: object, shortage: str) -> bool:
+    """Return whether a statement with this shortage would have changed an object that it only reads, such as a list."""
+    if inspect.ismodule(value):  # A reply can be a seed. Without os.chdir(), a later line fails by itself.
+        return shortage == NO_INPUT
     return not (isinstance(value, (Number, str)) or inspect.isroutine(value) or inspect.isclass(value))

@@ -102,7 +102,7 @@ def test_private_files_next_to_the_interpreter_are_hidden(tmp_path, monkeypatch)
 
 @pytest.mark.grading
 @pytest.mark.usefixtures("forked_kernels")
-@pytest.mark.parametrize("name", ["04.4.json", "04.1.answers"])
+@pytest.mark.parametrize("name", ["04.3.json", "04.1.answers"])
 def test_grader_does_not_follow_a_link_in_place_of_a_verdict_or_an_answer(tmp_path, name):
     (tmp_path / "other.json").write_text(json.dumps(dict.fromkeys(["passed", "tried", "expected", "yours", "hint"], 1)))
     with pytest.raises(OSError, match="symbolic links"):

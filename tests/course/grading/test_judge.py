@@ -123,6 +123,15 @@ def test_neither_another_kernel_nor_a_submitted_module_replaces_the_graders(tmp_
     assert list_passed(judge("04", cells, tmp_path / "ann")) == ["04.1"]
 
 
+@forked
+def test_graders_own_errors_are_not_skipped(monkeypatch):
+    verdict = judge("04", ["import os\nos.mkdir('../04.1.shortages.part')\nanswer_04_1 = 8"]).verdicts["04.1"]
+    assert "IsADirectoryError" in verdict.yours
+    monkeypatch.setattr("minilayup.course.grading.judge.pass_parameters", lambda *arguments: "import absent")
+    with pytest.raises(SetupFailed, match="absent"):
+        judge("04", ["answer_04_1 = 8"])
+
+
 def test_failed_setup_raises_instead_of_scoring_zero(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['minilayup'] = None")
     monkeypatch.syspath_prepend(tmp_path)

@@ -21,6 +21,7 @@ def run(tmp_path, monkeypatch):
     shell = InteractiveShell(config=Config({"HistoryManager": {"enabled": False}}))
     shell.kernel = SimpleNamespace()
     tracker = ShortageTracker(shell)
+    tracker.start()
     monkeypatch.setattr("builtins.input", shell.kernel.raw_input)  # As ipykernel does for each cell.
     monkeypatch.setattr("getpass.getpass", shell.kernel.getpass)
 
@@ -39,6 +40,7 @@ def run(tmp_path, monkeypatch):
         "from google.colab import files\nuploaded = files.upload()\nfor name in uploaded:\n    print(name)",
         "from google.colab import userdata\nimport os\nos.environ['TOKEN'] = userdata.get('TOKEN')",
         "import os\nos.chdir('/content/drive/MyDrive/course')",
+        "import os\nos.chdir('/content')\nnumber = len(os.sep)",
         "%cd /content/drive/MyDrive/course",
         "%load_ext google.colab.data_table",
         "%tensorflow_version 2.x",
