@@ -45,6 +45,8 @@ PARTICIPANT = re.compile(r"(?P<word>\D+)(?P<number>\d+)")
 # Moodle's translations of "Participant" that could be mistaken for the start of a login.
 PARTICIPANT_WORD = re.compile(r"partic|partec|teilnehm|deelnem|uczestn|delta[gk]|osallist", re.IGNORECASE)
 EMAIL = re.compile(r"[^@\s]+@[^@\s]+")
+# What a worksheet has besides names: an empty cell, a login, an address, a long ID, a date or a grade.
+NOT_A_NAME = re.compile(r"^[!-~]*$|@|\d{4}|\d[.,:]\d")
 
 
 def normalize_header(header: str) -> str:
@@ -56,8 +58,9 @@ def score_header(rows: Sequence[Row]) -> int:
     """Return the number of columns recognized in the first row, given the next one."""
     known = [header for header in map(normalize_header, rows[0].cells) if header in ROLES]
     score = 0 if known in (["first"], ["last"]) else len(known)  # "Last, Peter" is a name.
-    starts_worksheet = len(rows) > 1 and len(rows[1].cells) > 1 and parse_participant(rows[1].cells[0])
-    return score + bool(starts_worksheet and not parse_participant(rows[0].cells[0]))
+    pairs = zip(rows[0].cells, rows[1].cells) if len(rows) > 1 and len(rows[1].cells) > 1 else ()
+    is_worksheet = any(top.strip() and not parse_participant(top) and parse_participant(cell) for top, cell in pairs)
+    return score + is_worksheet
 
 
 def parse_participant(cell: str) -> str:
@@ -66,7 +69,20 @@ def parse_participant(cell: str) -> str:
     return match["number"] if match and (PARTICIPANT_WORD.match(match["word"]) or not match["word"].isascii()) else ""
 
 
-def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[str, list[int]]:
+def find_participant_column(header: Sequence[str], rows: Sequence[Sequence[str]]) -> int | None:
+    """Return the index of the column with Moodle's identifiers, or None if the table is not a Moodle worksheet."""
+    headers = [normalize_header(cell) for cell in header]
+    # A student number or a login can have the same form. So can a group's name, but students share that.
+    counts = {
+        index: len({parse_participant(row[index]) for row in rows} - {""})
+        for index, name in enumerate(headers)
+        if index == 0 or name in ("identifier", "id") or name not in ROLES
+    }
+    best = max(counts, key=lambda index: (counts[index], headers[index] in ROLES))
+    return best if len(header) > 1 and 2 * counts[best] > len(set(map(tuple, rows))) else None
+
+
+def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]], participant: int | None) -> dict[str, list[int]]:
     """Map each role to the indices of the columns that have it, in order of precedence.
 
     In addition to the roles in `HEADERS`, "participant" is Moodle's ID, and "gradebook" is the ID in Canvas's export.
@@ -74,6 +90,7 @@ def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[s
     Args:
         header: The table's header.
         rows: Its other rows, each as long as the header.
+        participant: The result of `find_participant_column`.
     """
     headers = [normalize_header(cell) for cell in header]
     indices = {name: headers.index(name) for name in headers}
@@ -85,9 +102,9 @@ def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[s
     if is_canvas and "id" in indices:
         columns["gradebook"] = [indices["id"]]
         columns["canvas"] = [indices.pop("id")]
-    elif len(header) > 1 and _has_mostly(rows, 0, parse_participant):
-        columns["participant"] = [0]
-        indices.pop(headers[0])
+    elif participant is not None:
+        columns["participant"] = [participant]
+        indices.pop(headers[participant])
 
     for name, role in ROLES.items():
         if name in indices:
@@ -97,10 +114,17 @@ def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[s
         for index in list_unknown_columns(header, columns):  # Elsewhere, an address could be an advisor's.
             if _has_mostly(rows, index, EMAIL.fullmatch):
                 columns.setdefault("email", [index])
-        # In any language, a Moodle worksheet has the name next to the identifier, unless submissions are anonymous.
-        if not has_names(columns) and 1 in list_unknown_columns(header, columns) and headers[1] != "status":
-            columns["name"] = [1]
+        if not has_names(columns):
+            unknown = [index for index in list_unknown_columns(header, columns) if headers[index] != "status"]
+            columns |= _find_name_column(rows, unknown, usual=columns["participant"][0] + 1)
     return columns
+
+
+def _find_name_column(rows: Sequence[Sequence[str]], indices: Sequence[int], usual: int) -> dict[str, list[int]]:
+    """Find a worksheet's names in any language, as the text that varies most. An anonymous worksheet has none."""
+    counts = {index: len({row[index] for row in rows if not NOT_A_NAME.search(row[index])}) for index in indices}
+    best = max(counts, key=lambda index: (counts[index], index == usual), default=None)
+    return {"name": [best]} if best is not None and 2 * counts[best] >= len(rows) else {}
 
 
 def list_unknown_columns(header: Sequence[str], columns: dict[str, list[int]]) -> list[int]:
@@ -121,11 +145,17 @@ def _has_mostly(rows: Sequence[Sequence[str]], index: int, is_valid: Callable[[s
 def find_maximum_grade(rows: Sequence[dict[str, str]]) -> float | None:
     """Return the maximum grade in the rows of a Moodle worksheet, or None if they do not state it.
 
-    Moodle translates the header. In any language, it is the last column that has the same number in every row.
+    Moodle translates the header. In any language, it is the largest number with two decimals that every row has. A
+    spreadsheet may have dropped the decimals.
     """
     numbers = {}
+    grades = []
     for header, text in rows[0].items():
+        if normalize_header(header) in ROLES:
+            continue
         if re.fullmatch(r"\d{1,4}([.,]\d+)?", text.strip()) and all(row[header] == text for row in rows):
             numbers[normalize_header(header)] = float(text.replace(",", "."))
+            if re.search(r"[.,]\d\d", text):
+                grades.append(numbers[normalize_header(header)])
     is_english = "grade" in map(normalize_header, rows[0])
-    return numbers.get("maximumgrade") if is_english else next(reversed(numbers.values()), None)
+    return numbers.get("maximumgrade") if is_english else max(grades or numbers.values(), default=None)

@@ -3,12 +3,20 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ...errors import ArgumentError
 from ...experiments.comparison import format_count
-from .columns import NAME_ROLES, find_columns, has_names, list_unknown_columns, parse_participant, score_header
+from .columns import (
+    NAME_ROLES,
+    find_columns,
+    find_participant_column,
+    has_names,
+    list_unknown_columns,
+    parse_participant,
+    score_header,
+)
 from .file_names import make_unique, to_file_name
 from .names import split_plain_words, split_words
 from .text import Row, parse_table, read_text, to_printable
@@ -41,6 +49,8 @@ class Entry:
         ids: The student's ID in each of the `ID_SYSTEMS` that the roster has, in that order.
         participant: Moodle's participant number, which is valid for one assignment only, or "".
         aliases: Other names for the student: the name with the middle name, and user names from further columns.
+        misread_seed: For a Moodle worksheet whose identifier is not the first column, the seed of the releases that
+            took it for a plain table. Otherwise "".
     """
 
     name: str
@@ -49,6 +59,7 @@ class Entry:
     ids: dict[str, str] = field(default_factory=dict)
     participant: str = ""
     aliases: list[str] = field(default_factory=list)
+    misread_seed: str = ""
 
     @property
     def any_id(self) -> str:
@@ -64,8 +75,9 @@ class Entry:
 
     @property
     def written_seeds(self) -> list[str]:
-        """The seed with the thousands separators that the row has. Handouts of release 0.13 and older depend on it."""
-        return [cell for cell in map(_unquote, self.row.values()) if cell != self.seed == _ungroup(cell)]
+        """The other seeds that handouts of earlier releases depend on. Up to 0.13, they kept thousands separators."""
+        grouped = [cell for cell in map(_unquote, self.row.values()) if cell != self.seed == _ungroup(cell)]
+        return [*grouped, self.misread_seed] if self.misread_seed else grouped
 
 
 @dataclass(frozen=True)
@@ -102,12 +114,17 @@ def parse_roster(source: str, table: Sequence[Row]) -> Roster:
     """Convert a table with a header to a roster. ``source`` names the table in messages."""
     header = [cell.strip() for cell in table[0].cells]
     rows = [_fit_row(source, row, header) for row in table[1:]]
-    columns = find_columns(header, [row.cells for row in rows])
+    cells = [row.cells for row in rows]
+    participant = find_participant_column(header, cells)
+    columns = find_columns(header, cells, participant)
+    plain_columns = find_columns(header, cells, participant=None)
 
     entries: dict[int, Entry] = {}  # By line.
     skipped = []
     for row in rows:
         entry = _parse_row(header, row.cells, columns)
+        if participant not in (None, 0):
+            entry = replace(entry, misread_seed=_parse_row(header, row.cells, plain_columns).seed)
         first_cell = next((_unquote(cell) for cell in row.cells if cell.strip()), "")
         if "gradebook" in columns and (not entry.ids or entry.name == "Student, Test"):
             continue

@@ -1,11 +1,15 @@
 """Tests for parsing class rosters and naming student folders."""
 
 import re
+from itertools import permutations
 
 import pytest
 
 from minilayup import ArgumentError
+from minilayup.course.grading.columns import find_maximum_grade
 from minilayup.course.grading.roster import Entry, load_roster, make_folder_names
+
+SLOW = pytest.mark.slow
 
 
 def read_roster(file):
@@ -150,3 +154,31 @@ def test_canvas_id_column_keeps_the_seeds_of_earlier_handouts(tmp_path, header):
     entries = read_roster(tmp_path / "class.csv")
     assert [entry.seed for entry in entries] == ["7001", "eva@example.org", "John Smith"]
     assert [entry.ids["canvas"] for entry in entries] == ["101", "102", "103"]
+
+
+@pytest.mark.parametrize("has_addresses", [True, pytest.param(False, marks=SLOW)])
+@pytest.mark.parametrize(
+    ("header", "word", "group"),
+    [
+        ("Identifier;Full name;Email address;Group;Maximum Grade", "Participant ", "Group 1"),
+        pytest.param("ID;Vollständiger Name;E-Mail-Adresse;Gruppe;Bestwertung", "Teilnehmer/in", "7", marks=SLOW),
+        pytest.param("Identifiant;Nom complet;Courriel;Groupe;Note maximale", "Participant ", "Équipe 1", marks=SLOW),
+        ("Идентификатор;Полное имя;Адрес;Группа;Максимальная оценка", "Участник ", "Группа 1"),
+    ],
+)
+def test_order_of_a_worksheets_columns_does_not_matter(tmp_path, header, word, group, has_addresses):
+    names = ["Anna Berg", "Иван Петров", "李小龙"]
+    addresses = [f"s{k}@example.org" * has_addresses for k in range(3)]
+    table = [header.split(";"), *([f"{word}7{k}", names[k], addresses[k], group, "3,00"] for k in range(3))]
+    for order in permutations(range(5)):
+        (tmp_path / "class.csv").write_text("\n".join(";".join(row[k] for k in order) for row in table), "utf-8")
+        entries = read_roster(tmp_path / "class.csv")
+        expected = [(names[k], f"7{k}", addresses[k] or names[k]) for k in range(3)]
+        assert [(entry.name, entry.participant, entry.seed) for entry in entries] == expected
+        assert find_maximum_grade([entry.row for entry in entries]) == 3
+
+
+@pytest.mark.parametrize("text", ["name,number\nAnna,СТ1\nEva,СТ2\n", "name,team\nAnna,Équipe 1\nEva,Équipe 1\n"])
+def test_student_numbers_and_groups_are_not_participant_numbers(tmp_path, text):
+    (tmp_path / "class.csv").write_text(text, "utf-8")
+    assert [entry.participant for entry in read_roster(tmp_path / "class.csv")] == ["", ""]
