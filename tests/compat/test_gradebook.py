@@ -23,14 +23,16 @@ def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, lesso
     shutil.copytree(GRADEBOOKS / release, tmp_path, dirs_exist_ok=True)
     course = Course(tmp_path)
     weekly = [f"canvas/{path.name}" for path in course.out.glob("canvas/*.csv")]
-    expected = {name: course.read(name) for name in ("points.csv", "canvas.csv", *weekly)}
+    expected = {name: course.read(name) for name in ("points.csv", *weekly)}
+    imported = course.read_term_import()
     roster = ("--roster", tmp_path / "class.csv")
     first, second = lessons
 
     for download, lesson, options in (("week1", first, roster), ("mail", first, ()), ("week2", second, roster)):
-        (course.out / "canvas.csv").unlink()
         assert "0 graded, 4 in all" in course.grade(download, *options, "--key", "compat", "--lesson", lesson)
         assert {name: course.read(name) for name in expected} == expected
+        assert {number: course.canvas(number) for number in imported} == imported
+        assert not (course.out / "canvas.csv").exists()
     assert [points for _, points in course.points()] == totals
 
 
@@ -56,10 +58,10 @@ def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson
     monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
     shutil.copytree(GRADEBOOKS / release, tmp_path, dirs_exist_ok=True)
     course = Course(tmp_path)
-    expected = course.read("canvas.csv")
-    (course.out / "canvas.csv").unlink()
+    imported = course.read_term_import()
     assert "0 graded" in course.grade("submissions.zip", "--roster", tmp_path / "class.csv", "--lesson", lesson)
-    assert course.read("canvas.csv") == expected
+    assert {lesson: course.canvas(lesson)} == imported
+    assert not (course.out / "canvas.csv").exists()
     assert [points for _, points in course.points()] == totals
 
 

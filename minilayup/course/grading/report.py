@@ -1,6 +1,7 @@
 """Generation of student feedback, grade tables and class statistics from the grade book."""
 
 import io
+import re
 import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -29,6 +30,10 @@ from .text import to_printable
 SPREADSHEET = "grades.xlsx"
 PAGE = "class.html"
 MOODLE_IMPORT = "moodle.csv"  # For the assignment that was graded last.
+# The canvas.csv of earlier releases. Canvas's own export has sections, and an ID after each assignment's name.
+TERM_IMPORT = re.compile(
+    rb"Student,ID,Section(,minilayup \d\d \w+)*\r?\nPoints Possible,,(,\d+)*\r?\n(.+,\d+,(,\d*)*\r?\n)*"
+)
 
 
 def write_results(folder: Path, results: ClassResults) -> list[Path]:
@@ -38,7 +43,6 @@ def write_results(folder: Path, results: ClassResults) -> list[Path]:
 
     Returns:
         The files that an instructor needs first: the spreadsheet, the statistics page and Moodle's import file.
-        canvas.csv is not among them, because importing it could clear the grades of other weeks.
     """
     _write_feedback(folder / "feedback", results.students, results.editions)
     for lesson in LESSONS:  # Including those whose results have all been withdrawn.
@@ -103,17 +107,20 @@ def write_tables(folder: Path, results: ClassResults) -> None:
 
 def _write_canvas_imports(folder: Path, results: ClassResults) -> None:
     on_canvas = results.imports.get(CANVAS, [])
-    file = folder / "canvas.csv"
-    if on_canvas or file.exists():
-        write_csv(file, tabulate_canvas(on_canvas, results.editions))
-
+    _remove_term_import(folder / "canvas.csv")
     for lesson in LESSONS:
         # Canvas takes an empty cell for a deleted grade, so only students with final points are listed.
         graded = [record for record in on_canvas if lesson in record.best.keys() - record.open_lessons]
         file = folder / "canvas" / f"{lesson}.csv"
         file.unlink(missing_ok=True)
         if graded:
-            write_csv(file, tabulate_canvas(graded, {lesson: results.editions[lesson]}))
+            write_csv(file, tabulate_canvas(graded, lesson, results.editions[lesson]))
+
+
+def _remove_term_import(file: Path) -> None:
+    """Delete the import file for the whole term that earlier releases wrote, because its empty cells clear grades."""
+    if file.is_file() and TERM_IMPORT.fullmatch(file.read_bytes()):
+        file.unlink()
 
 
 def _write_moodle_imports(folder: Path, results: ClassResults) -> None:

@@ -29,8 +29,9 @@ def tabulate_points(records: Iterable[StudentRecord], lessons: Mapping[str, int]
     rows: Rows = [["name", "number", "points", "out of", *lessons, "remarks"]]
     for record in records:
         missing: Cell = "" if record.is_pending else 0  # What the grader has not finished is not a zero.
-        points = _list_points(record, lessons, missing)
-        total = record.points(lessons) if record.best else missing
+        best = record.best
+        points = [best[lesson].points if lesson in best else missing for lesson in lessons]
+        total = record.points(lessons) if best else missing
         rows.append([record.name, record.number, total, max_points, *points, "; ".join(record.remarks)])
     return rows
 
@@ -53,19 +54,13 @@ def tabulate_exercises(records: Iterable[StudentRecord]) -> Rows:
     return rows
 
 
-def tabulate_canvas(records: Iterable[StudentRecord], lessons: Mapping[str, int]) -> Rows:
-    """Build the table for Canvas's grade import, with one assignment column per lesson."""
-    titles: list[Cell] = [f"minilayup {lesson} {LESSONS[lesson]}" for lesson in lessons]
+def tabulate_canvas(records: Iterable[StudentRecord], lesson: str, edition: int) -> Rows:
+    """Build the table for Canvas's grade import of one lesson, for which every record has points."""
     rows: Rows = [
-        ["Student", "ID", "Section", *titles],
-        ["Points Possible", "", "", *(count_max_points(lessons, only=lesson) for lesson in lessons)],
+        ["Student", "ID", "Section", f"minilayup {lesson} {LESSONS[lesson]}"],
+        ["Points Possible", "", "", count_max_points({lesson: edition})],
     ]
-    return rows + [[record.name, record.number, "", *_list_points(record, lessons, missing="")] for record in records]
-
-
-def _list_points(record: StudentRecord, lessons: Iterable[str], missing: Cell) -> list[Cell]:
-    best = record.best
-    return [best[lesson].points if lesson in best else missing for lesson in lessons]
+    return rows + [[record.name, record.number, "", record.best[lesson].points] for record in records]
 
 
 def tabulate_moodle(records: Iterable[StudentRecord], lessons: set[str]) -> Rows:

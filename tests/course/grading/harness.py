@@ -120,7 +120,13 @@ class Course:
 
     def canvas(self, lesson="04"):
         column = f"minilayup {lesson} {LESSONS[lesson]}"
-        return {row["ID"]: row.get(column, "") for row in self.read("canvas.csv") if row["ID"]}
+        return {row["ID"]: row[column] for row in self.read(f"canvas/{lesson}.csv") if row["ID"]}
+
+    def read_term_import(self):
+        """Return what `canvas` must return for each lesson, according to the canvas.csv of an earlier release."""
+        _, *rows = self.read("canvas.csv")
+        columns = {title.split()[1]: title for title in rows[0] if title.startswith("minilayup")}
+        return {lesson: {row["ID"]: row[title] for row in rows if row[title]} for lesson, title in columns.items()}
 
     def moodle(self, name="moodle.csv"):
         return {row["Identifier"].removeprefix("Participant "): row["Grade"] for row in self.read(name)}

@@ -49,16 +49,15 @@ def test_only_new_handouts_have_the_main_exercise(lesson):
 
 
 def write_class(folder, editions):
-    """Write the reports of a class with full marks in lesson 04, and return the rows of points.csv and canvas.csv."""
+    """Write the reports of a class with full marks in lesson 04, and return the rows of points.csv and Canvas's file."""
     book = Gradebook(folder)
     for number, edition in enumerate(editions):
         verdicts = {id: Verdict(True, "correct", "correct") for id in EXERCISES[edition]}
         result = GradedNotebook("04", "04.ipynb", verdicts)
         book.add(StudentRecord(f"s{number}", f"s{number}", str(number), "canvas", books=[result]))
     write_reports(book)
-    return [
-        list(csv.DictReader((folder / name).read_text("utf-8").splitlines())) for name in ("points.csv", "canvas.csv")
-    ]
+    names = ("points.csv", "canvas/04.csv")
+    return [list(csv.DictReader((folder / name).read_text("utf-8").splitlines())) for name in names]
 
 
 @pytest.mark.parametrize(

@@ -124,7 +124,7 @@ def test_import_files_have_canvas_and_moodle_columns(tmp_path):
     book.add(StudentRecord("Ann_4711_…", "Ann", "4711", "moodle", books=[make_result([True, False])]))
     book.add(StudentRecord("Ben_4712_…", "Ben", "4712", "moodle", notes=["a PDF"]))
     write_reports(book)
-    points, row = read_rows(tmp_path / "canvas.csv")
+    points, row = read_rows(tmp_path / "canvas" / "04.csv")
     assert list(row) == ["Student", "ID", "Section", "minilayup 04 hogwild"]
     assert points["minilayup 04 hogwild"] == row["minilayup 04 hogwild"] == "2"
     assert row["ID"] == "12345"
@@ -150,7 +150,7 @@ def test_emailed_notebook_merges_with_platform_submission(tmp_path):
     (row,) = read_rows(tmp_path / "points.csv")
     assert row["points"] == "2"
     assert "by_mail.ipynb" in row["remarks"]
-    _, row = read_rows(tmp_path / "canvas.csv")
+    _, row = read_rows(tmp_path / "canvas" / "04.csv")
     assert (row["ID"], row["minilayup 04 hogwild"]) == ("102", "2")
 
 

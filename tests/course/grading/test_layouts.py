@@ -125,7 +125,7 @@ def test_canvas_link_or_text_entry_belongs_to_its_author(course, page):
     course.put("in/berganna_101_9001_a.ipynb", 1)
     course.put(f"in/smithjohn_LATE_102_{page}.html", "<p>See Colab</p>")
     course.grade("in", roster=CANVAS_ROSTER)
-    assert course.canvas() == {"101": "1", "102": ""}
+    assert course.canvas() == {"101": "1"}
     assert "contains no notebook" in course.read("points.csv")[1]["remarks"]
 
 

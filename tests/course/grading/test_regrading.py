@@ -53,7 +53,7 @@ def test_student_who_leaves_the_roster_keeps_the_points(course):
     assert "No longer listed (1): Berg, Anna" in course.grade(
         "05", roster='Student,ID,SIS Login ID\n"Smith, John",102,A\n'
     )
-    assert course.canvas() == {"101": "2", "102": ""}
+    assert course.canvas() == {"101": "2"}
 
 
 def test_late_majority_for_the_earlier_edition_does_not_lower_points(course, monkeypatch):
@@ -85,7 +85,7 @@ def test_failure_is_not_a_zero_and_is_retried(course, monkeypatch, error):
     with monkeypatch.context() as patch:
         patch.setattr(runner, "judge", judge)
         assert "the grader failed (1): berganna_101" in course.grade("in", exit_code=1)
-    assert course.canvas() == {"101": "", "102": "1"}
+    assert course.canvas() == {"102": "1"}
     assert course.points() == [("berganna", ""), ("smithjohn", "1")]
     assert "not graded yet" in (course.out / "feedback/berganna_101/feedback.txt").read_text("utf-8")
 
@@ -231,11 +231,13 @@ def test_deleted_enrollment_is_rebuilt(course):
 
 def test_grade_book_of_format_1_keeps_its_points_without_regrading(course):
     shutil.copytree(FORMAT_1, course.folder, dirs_exist_ok=True)
-    expected = {name: course.read(name) for name in ("points.csv", "canvas.csv")}
+    expected = course.read("points.csv")
+    imported = course.read_term_import()
     options = ("--roster", course.folder / "class.csv", "--key", "compat", "--lesson")
     for lesson in ("04", "05", "04"):
         assert "0 graded, 4 in all" in course.grade(f"week{lesson}", *options, lesson)
-        assert {name: course.read(name) for name in expected} == expected
+        assert course.read("points.csv") == expected
+        assert {number: course.canvas(number) for number in imported} == imported
 
     course.put("late/Anna Berg/a.ipynb", 0)
     course.put("late/liwei_104_9009_a.ipynb", 1)

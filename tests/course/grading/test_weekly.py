@@ -34,8 +34,7 @@ def test_canvas_import_of_a_lesson_has_no_other_column_and_no_empty_cell(course)
     assert [row["ID"] for row in course.read("canvas/04.csv")] == ["", "101"]
     assert str(course.out / "canvas" / "07.csv") in output
     assert "04.csv" not in output
-    assert "canvas.csv" not in output  # Importing it would clear grades of other weeks.
-    assert (course.out / "canvas.csv").exists()
+    assert not (course.out / "canvas.csv").exists()  # Importing it would clear grades of other weeks.
     assert "berganna_101" in output.partition("Not in the zip")[2]
 
 
@@ -231,3 +230,31 @@ def test_answer_whose_cell_has_failed_is_not_called_unattempted(course, monkeypa
     [feedback] = (file.read_text("utf-8") for file in course.out.glob("feedback/*/feedback.txt"))
     assert ("Not attempted" in feedback) == (not notes)
     assert all(note in feedback.partition("A remark above")[0] for note in notes)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_kept"),
+    [
+        ('Student,ID,Section,minilayup 04 hogwild\r\nPoints Possible,,,2\r\n"Berg, Anna",101,,\r\n', False),
+        ("Student,ID,Section\r\nPoints Possible,,\r\nberganna,101,\r\n", False),
+        (CANVAS_ROSTER, True),
+        ('Student,ID,Section\r\nPoints Possible,,\r\n"Berg, Anna",101,A\r\n', True),
+        ('Student,ID,Section,minilayup 04 hogwild (77)\r\nPoints Possible,,,2\r\n"Berg, Anna",101,,1\r\n', True),
+        ('Student,ID,Section,minilayup 04 hogwild\r\nPoints Possible,,,2\r\n"Berg, Anna",101,,1.5\r\n', True),
+    ],
+)
+def test_canvas_csv_is_removed_only_if_the_grader_wrote_it(course, text, is_kept):
+    file = course.put("grades/canvas.csv", text)
+    course.put("in/berganna_101_9001_a.ipynb", 1)
+    course.grade("in", *["--roster", file] * is_kept)
+    assert (file.read_bytes() if file.exists() else None) == (text.encode() if is_kept else None)
+
+
+@pytest.mark.parametrize(("header", "seed"), [("Identifier", "Participant 71"), ("Identifiant", "Anna Berg")])
+def test_earlier_handout_from_a_reordered_worksheet_keeps_its_parameters(course, header, seed):
+    handout = {"parameters": derive_parameters(KEY, seed, "04"), "metadata": {SEED_VERSION_KEY: 2}}
+    assert handout["parameters"] != derive_parameters(KEY, "anna@example.org", "04")
+    course.put("in/Anna Berg_71_assignsubmission_file/a.ipynb", solve(2, handout=handout))
+    roster = f"Full name,{header},Adresse\nAnna Berg,Participant 71,anna@example.org\n"
+    course.grade("in", "--lesson", "04", "--key", KEY, roster=roster)
+    assert course.moodle() == {"71": "2"}
