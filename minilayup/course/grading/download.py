@@ -89,6 +89,11 @@ def match_download(
         return bool(enrollment.find_by_label(name) or listed.find_by_label(name))
 
     with open_download(path, is_known, [*excluded, book.folder]) as submissions:
+        if not lessons and any(submission.platform == MOODLE for submission in submissions):
+            raise ArgumentError(
+                "Nothing was graded, because a Moodle download does not say which assignment it belongs to. "
+                "Pass --lesson once for each lesson of this assignment."
+            )
         source = to_printable(os.path.relpath(path.resolve(), book.folder.resolve()))
         found = [_preview(submission) for submission in submissions]
         selected = [[notebook for notebook in own if settings.is_selected(notebook.lesson)] for own in found]
@@ -110,7 +115,8 @@ def match_download(
         changed = settle_parameters(notebooks, list_lessons(records), settings, enrollment, read_graded)
         for match in matches:
             _question_unlisted(match, resolutions)
-            if not match.record.assignment and not is_other_lesson:  # It has no readable notebook.
+            # It has nothing to grade, but gets feedback. Canvas would return that under another week's file name.
+            if not match.record.assignment and (match.record.platform == MOODLE or not is_other_lesson):
                 match.record = replace(match.record, assignment=assignment)
             if match.reason:  # Explain why an answer had no effect.
                 match.reason = resolutions.problems.get(normalize_key(match.key), match.reason)
@@ -157,11 +163,7 @@ def _preview_graded(
 def _detect_assignments(
     submissions: Sequence[Submission], found: Sequence[list[Notebook]], lessons: Sequence[str]
 ) -> list[str]:
-    """Return each submission's assignment: its own lessons, or for Moodle those of its folder as a whole.
-
-    Raises:
-        ArgumentError: If no lessons are selected, and a Moodle folder has notebooks for several.
-    """
+    """Return each submission's assignment: its own lessons, or for Moodle those of its folder as a whole."""
     folders: defaultdict[Path, set[str]] = defaultdict(set)
     groups = []
     for submission, own in zip(submissions, found):
@@ -169,11 +171,6 @@ def _detect_assignments(
         groups[-1].update(notebook.lesson for notebook in own)
 
     for group in folders.values():
-        if len(group) > 1 and not lessons:
-            raise ArgumentError(
-                f"The Moodle download has notebooks for lessons {' and '.join(sorted(group))}, and one from another "
-                "week must not raise a grade. Pass --lesson once for each lesson of this assignment."
-            )
         group.update(() if group else lessons)
     return list(map(join_assignment, groups))
 

@@ -46,7 +46,7 @@ def write_results(folder: Path, results: ClassResults) -> list[Path]:
     """
     _write_feedback(folder / "feedback", results.students, results.editions)
     for lesson in LESSONS:  # Including those whose results have all been withdrawn.
-        editions = {lesson: results.editions.get(lesson, 1)}
+        editions = {lesson: results.get_edition(lesson)}
         notebooks = _write_feedback(folder / f"feedback-{lesson}", results.by_lesson.get(lesson, []), editions)
         _write_canvas_feedback(folder / "canvas" / f"{lesson}.zip", notebooks)
     write_tables(folder, results)

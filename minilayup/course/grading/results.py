@@ -9,7 +9,7 @@ from .enrollment import Enrollment, Student
 from .file_names import make_unique, to_file_name
 from .gradebook import Gradebook
 from .labels import CANVAS, MOODLE, format_label
-from .records import NO_SUBMISSION_NOTE, StudentRecord, list_lessons, split_assignment
+from .records import NO_SUBMISSION_NOTE, StudentRecord, get_exercises, list_lessons, split_assignment
 from .resolutions import Resolutions
 from .text import drop_repeats
 
@@ -58,12 +58,17 @@ class ClassResults:
         students.sort(key=lambda record: () if enrollment.students[record.identity].is_enrolled else _sort_key(record))
         self.editions = choose_editions(students, enrollment.editions)
         self.students = [apply_editions(record, self.editions) for record in students]
-        self.by_lesson = {lesson: self._select_lesson(lesson) for lesson in self.editions}
+        lessons = list_lessons(record for records in self._owned.values() for record in records) | self.editions.keys()
+        self.by_lesson = {lesson: self._select_lesson(lesson) for lesson in sorted(lessons)}
         self.imports = {
             system: records
             for system in enrollment.accounts
             if (records := self._select_imported(system)) or system == enrollment.assignment
         }
+
+    def get_edition(self, lesson: str) -> int:
+        """Return the edition that a lesson is reported for. Without a graded notebook, it is the latest."""
+        return self.editions.get(lesson) or max((each.edition for each in get_exercises(lesson).values()), default=1)
 
     def list_unimported(self) -> Iterator[str]:
         """Yield each student who has points that are in no import file, if the class uses a learning platform."""
@@ -131,8 +136,8 @@ class ClassResults:
             for student, records in self._owned.items()
             if (own := [record for record in records if lesson in record.best or lesson in record.lessons])
         }
-        assignment = next(iter(self.enrollment.find_assignments(lesson)), None)
-        editions = {lesson: self.editions[lesson]}
+        assignment = next(iter(self.enrollment.find_assignments(lesson)), lesson)
+        editions = {lesson: self.get_edition(lesson)}
         return [apply_editions(record, editions) for record in self._combine_all(owned, assignment, awaited={})]
 
     def _select_imported(self, system: str) -> list[StudentRecord]:
@@ -155,7 +160,10 @@ class ClassResults:
 
     def _name_folder(self, student: Student, records: Sequence[StudentRecord], assignment: str | None) -> str:
         """Return the name of a student's feedback folder for a Moodle assignment, or else after the submissions."""
-        if assignment is not None and (number := self._numbers[assignment].get(student)):
+        number = self._numbers.get(assignment, {}).get(student) if assignment is not None else None
+        # The enrollment lacks the numbers of a download that has hardly any work for its assignment.
+        uploads = (own.number for own in reversed(records) if own.platform == MOODLE and assignment in own.lessons)
+        if number := number or next(uploads, None):
             # Moodle assigns uploaded feedback files by the number after the first underscore.
             return format_label(to_file_name(student.name, MAX_MOODLE_NAME_LENGTH).replace("_", " "), MOODLE, number)
 

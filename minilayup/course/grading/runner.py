@@ -18,6 +18,7 @@ from .download import Download
 from .enrollment import Enrollment
 from .gradebook import Gradebook
 from .judge import SetupFailed, judge
+from .labels import MOODLE
 from .migration import iter_legacy_digests
 from .notebook import Notebook
 from .parameters import complete_parameters, derive_parameters, select_parameters
@@ -104,7 +105,7 @@ class _Job:
 
 
 def _plan_jobs(download: Download, history: _History, settings: Settings) -> list[_Job]:
-    """Return a job for each submission that needs grading, and update the author of those that do not."""
+    """Return a job for each submission that needs grading, and update the author and assignment of the others."""
     jobs = []
     reassigned = []
     for submission, match in zip(download.submissions, download.matches):
@@ -126,8 +127,10 @@ def _plan_jobs(download: Download, history: _History, settings: Settings) -> lis
             is_graded = previous.status == "graded" and (is_remembered or any(map(previous.has_digest, digests)))
         if settings.again or not is_graded:
             jobs.append(job)
-        elif previous is not None and previous.identity != record.identity:
-            reassigned.append(replace(previous, identity=record.identity))
+        elif previous is not None:
+            assignment = record.assignment if record.platform == MOODLE else previous.assignment
+            if (updated := replace(previous, identity=record.identity, assignment=assignment)) != previous:
+                reassigned.append(updated)
     history.book.write(reassigned)
     return jobs
 

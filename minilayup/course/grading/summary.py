@@ -6,7 +6,7 @@ from .columns import find_maximum_grade
 from .download import Download
 from .gradebook import Gradebook
 from .labels import CANVAS
-from .records import count_max_points, list_graded_exercises, list_lessons, split_assignment
+from .records import count_max_points, list_lessons, split_assignment
 from .results import ClassResults
 from .roster import Roster
 
@@ -133,8 +133,7 @@ def describe_wrong_maximum(
         return
     ungraded = set(selected) - set(results.editions)
     lessons = sorted(split_assignment(results.enrollment.assignment or "") | ungraded)
-    points = sum(count_max_points(results.editions, only=lesson) for lesson in lessons)
-    points += sum(len(list_graded_exercises(lesson)) for lesson in ungraded)
+    points = count_max_points({lesson: results.get_edition(lesson) for lesson in lessons})
     maximum = find_maximum_grade([entry.row for entry in roster.entries if entry.participant])
     if points and maximum not in (None, points):
         yield (

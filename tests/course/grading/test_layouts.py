@@ -30,7 +30,7 @@ def test_students_are_told_apart(course, layout, is_zipped, prefix, roster):
     else:
         for name, content in files.items():
             course.put(f"in/{name}", content)
-    course.grade("in", roster=roster)
+    course.grade("in", *["--lesson", "04"] * (layout == "moodle"), roster=roster)
     assert [points for _, points in course.points()] == ["1", "2"]
     assert len(course.read("files.csv")) == 2
 
@@ -164,7 +164,7 @@ def test_link_is_accounted_for_but_not_followed(course):
 def test_german_worksheet_has_names_and_participant_numbers(course):
     worksheet = '\ufeffID,"Vollständiger Name",E-Mail-Adresse\nTeilnehmer/in71,"Anna Berg",a@example.org\n'
     course.put("in/Anna Berg_71_assignsubmission_file/a.ipynb", 1)
-    course.grade("in", roster=worksheet)
+    course.grade("in", "--lesson", "04", roster=worksheet)
     assert course.points() == [("Anna Berg", "1")]
     assert list(course.export(worksheet)) == ["Anna Berg 71"]
 
@@ -253,5 +253,5 @@ def test_notebook_sees_only_its_authors_files_under_their_original_names(course,
     for name in names:
         course.put(f"in/{name}", 1 if name.endswith("ipynb") else "")
     course.put("in/smithjohn_102_9003_answers.pdf", "%PDF")
-    course.grade("in")
+    course.grade("in", "--lesson", "04")
     assert seen == expected

@@ -42,7 +42,12 @@ def moodle_file(folder, name, number):
 )
 def test_spellings_of_a_name_match(course, listed, file):
     course.put(f"in/{file}", 1)
-    course.grade("in", roster=f'name,number,email\n"{listed}",7001,ab@example.org\nWei Li,7002,wl@example.org\n')
+    course.grade(
+        "in",
+        "--lesson",
+        "04",
+        roster=f'name,number,email\n"{listed}",7001,ab@example.org\nWei Li,7002,wl@example.org\n',
+    )
     assert course.points() == [(listed, "1"), ("Wei Li", "0")]
 
 
@@ -66,7 +71,9 @@ def test_spellings_of_a_name_match(course, listed, file):
 )
 def test_doubtful_match_gets_no_grade(course, file):
     course.put(f"in/{file}", 2)
-    output = course.grade("in", roster=NAMESAKES + "Ana García López,5\nJosé Ruiz,6\nJose Ruiz,7\n", exit_code=1)
+    output = course.grade(
+        "in", "--lesson", "04", roster=NAMESAKES + "Ana García López,5\nJosé Ruiz,6\nJose Ruiz,7\n", exit_code=1
+    )
     assert [points for _, points in course.points()] == [*"000000", ""]
     assert course.canvas() == course.moodle() == {}
     assert "Ambiguous or unknown (1)" in output
@@ -120,7 +127,7 @@ def test_two_accounts_for_one_listed_name_are_both_doubtful(course):
 def test_student_numbers_are_not_participant_numbers(course):
     course.put(moodle_file("in", "Anna Berg", 1002), 1)
     course.put(moodle_file("in", "John Smith", 1003), 0)
-    course.grade("in", roster="name,number\nAnna Berg,1001\nJohn Smith,1002\n")
+    course.grade("in", "--lesson", "04", roster="name,number\nAnna Berg,1001\nJohn Smith,1002\n")
     assert course.points() == [("Anna Berg", "1"), ("John Smith", "0")]
     assert course.moodle() == {"1002": "1", "1003": "0"}
 
@@ -150,7 +157,7 @@ def test_moodle_term_uses_each_assignments_numbers(course):
         course.put(moodle_file(lesson, "Anna Berg", numbers[0]), solve(1, lesson))
         course.put(moodle_file(lesson, "John Smith", numbers[1]), solve(2, lesson))
         students = [(number, *student) for number, student in zip(numbers, (ANNA, JOHN, OTHER_JOHN))]
-        course.grade(lesson, roster=make_worksheet(*students))
+        course.grade(lesson, "--lesson", lesson, roster=make_worksheet(*students))
     assert course.moodle() == course.moodle("moodle/05.csv") == {"73": "1", "71": "2"}
     assert course.points() == [("Anna Berg", "2"), ("John Smith", "4"), ("John Smith", "0")]
 
@@ -166,14 +173,14 @@ def test_moodle_term_uses_each_assignments_numbers(course):
 def test_last_weeks_worksheet_does_not_identify_namesakes(course, is_passed_again):
     worksheet = make_worksheet((71, *ANNA), (72, *JOHN), (73, *OTHER_JOHN))
     course.put(moodle_file("04", "John Smith", 72), 2)
-    course.grade("04", roster=worksheet)
+    course.grade("04", "--lesson", "04", roster=worksheet)
     course.put(moodle_file("05", "John Smith", 72), solve(1, "05"))  # The other John, by coincidence.
     course.put(moodle_file("05", "Anna Berg", 71), solve(1, "05"))
-    course.grade("05", roster=worksheet if is_passed_again else None, exit_code=1)
+    course.grade("05", "--lesson", "05", roster=worksheet if is_passed_again else None, exit_code=1)
     assert course.moodle() == {"71": "1"}
 
 
-@pytest.mark.parametrize("options", [(), ("--lesson", "04"), ("--lesson", "04", "--lesson", "05")])
+@pytest.mark.parametrize("options", [("--lesson", "04"), ("--lesson", "04", "--lesson", "05")])
 def test_late_moodle_submission_for_part_of_an_assignment_keeps_its_total(course, options):
     course.put("in/Anna Berg_71_assignsubmission_file/a.ipynb", 1)
     course.put("in/Anna Berg_71_assignsubmission_file/b.ipynb", solve(2, "05"))
@@ -191,7 +198,7 @@ def test_last_weeks_notebook_does_not_count_for_this_weeks_moodle_assignment(cou
         course.put(moodle_file("04", name, number), solve(2, lesson))
     for name, number, lesson in [("Anna Berg", 81, "05"), ("John Smith", 82, "04")]:
         course.put(moodle_file("05", name, number), solve(1, lesson))
-    course.grade("04")
+    course.grade("04", "--lesson", "04")
     course.grade("05", "--lesson", "05")
     assert course.moodle() == {"81": "1", "82": ""}
     assert course.points() == [("Anna Berg", "3"), ("John Smith", "2")]
@@ -285,8 +292,8 @@ def test_two_sections_of_one_moodle_assignment_share_an_import_file(course):
     course.put(moodle_file("a", "Anna Berg", 10), 1)
     course.put(moodle_file("a", "John Smith", 11), 2)
     course.put(moodle_file("b", "John Smith", 12), 0)
-    course.grade("a", roster=make_worksheet((10, *ANNA), (11, *JOHN)))
-    course.grade("b", roster=make_worksheet((12, *OTHER_JOHN)))
+    course.grade("a", "--lesson", "04", roster=make_worksheet((10, *ANNA), (11, *JOHN)))
+    course.grade("b", "--lesson", "04", roster=make_worksheet((12, *OTHER_JOHN)))
     assert course.moodle() == {"10": "1", "11": "2", "12": "0"}
 
 
@@ -295,7 +302,7 @@ def test_wrong_lesson_option_does_not_put_old_points_under_new_numbers(course):
     course.put(moodle_file("05", "Anna Berg", 81), solve(1, "05"))
     course.grade("04", "--lesson", "04", roster=make_worksheet((71, *ANNA)))
     assert "--lesson does not select" in course.grade("05", "--lesson", "04", roster=make_worksheet((81, *ANNA)))
-    assert course.moodle() == {"81": ""}
+    assert course.moodle() == {}
     course.grade("05", "--lesson", "05", roster=make_worksheet((81, *ANNA)))
     assert course.moodle() == {"81": "1"}
     assert course.moodle("moodle/04.csv") == {"71": "2"}
@@ -364,7 +371,7 @@ def test_parameters_survive_new_participant_numbers_and_a_new_name(course):
     worksheet = make_worksheet((82, "Anna Neu", ANNA[1]), (81, *JOHN))
     assert course.export(worksheet, name="second")["Anna Neu 82"] == first["Anna Berg 71"]
     course.put(moodle_file("in", "Anna Neu", 82), solve(2, handout=first["Anna Berg 71"], has_setup=False))
-    course.grade("in", "--key", KEY, roster=worksheet)
+    course.grade("in", "--lesson", "04", "--key", KEY, roster=worksheet)
     assert course.moodle() == {"82": "2"}
 
 

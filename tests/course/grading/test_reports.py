@@ -88,7 +88,7 @@ def test_names_become_neither_paths_nor_formulas(course):
     course.put("in/+Ann_72_assignsubmission_file/=2+2", "no notebook")
     course.put("in/=Unknown/=3+3.ipynb", 1)
     roster = "name,number\n" + "".join(f"{name},={index}\n" for index, name in enumerate(names))
-    course.grade("in", roster=roster, exit_code=1)
+    course.grade("in", "--lesson", "04", roster=roster, exit_code=1)
     files = list(course.folder.rglob("feedback.txt"))
     folders = Counter(file.parents[1] for file in files)
     assert folders == {course.out / "feedback": len(names), course.out / "feedback-04": 2}

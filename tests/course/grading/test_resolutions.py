@@ -24,11 +24,11 @@ def test_canvas_decision_lasts_for_the_term(course, answer):
 
 def test_decision_on_a_misspelling_lasts_for_the_term(course):
     course.put("04/Ana Berk_71_assignsubmission_file/a.ipynb", 1)
-    course.grade("04", roster=ROSTER, exit_code=1)
+    course.grade("04", "--lesson", "04", roster=ROSTER, exit_code=1)
     course.answer({"Ana Berk": "42"})
-    course.grade("04")
+    course.grade("04", "--lesson", "04")
     course.put("05/Ana Berk_81_assignsubmission_file/a.ipynb", solve(2, "05"))
-    course.grade("05")
+    course.grade("05", "--lesson", "05")
     assert list_points(course) == ["3", "0", "0"]
     assert course.moodle() == {"81": "2"}
 
@@ -60,15 +60,15 @@ def test_correcting_a_decision_moves_the_points(course, file):
 )
 def test_clearing_an_answer_reopens_the_question(course, file):
     course.put(f"in/{file}", 2)
-    course.grade("in", roster=ROSTER, exit_code=1)
+    course.grade("in", "--lesson", "04", roster=ROSTER, exit_code=1)
     course.answer({file: "7003"})
-    course.grade("in")
+    course.grade("in", "--lesson", "04")
     course.answer({file: ""})
     for _ in range(2):
-        course.grade("in", exit_code=1)
+        course.grade("in", "--lesson", "04", exit_code=1)
         assert list_points(course) == ["0", "0", "0", ""]
     course.answer({file: "7004"})
-    course.grade("in")
+    course.grade("in", "--lesson", "04")
     assert list_points(course) == ["0", "0", "2"]
 
 

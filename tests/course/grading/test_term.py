@@ -123,6 +123,7 @@ class Term:
             prefix = self.random.choice(["", "submissions/"])
             self.course.put_zip("submissions.zip", {prefix + path: content for path, content in download.values()})
             options = self.random.choice([(), ("--lesson", lesson)])
+            options = ("--lesson", lesson) if self.platform == "moodle" else options
             self.grade("submissions.zip", options, self.make_roster(lesson))
 
     def grade_emails(self, lesson, folder):

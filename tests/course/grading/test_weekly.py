@@ -10,7 +10,7 @@ from minilayup.course.exercise import Verdict
 from minilayup.course.grading.judge import Judgment
 from minilayup.course.grading.notebook import SEED_VERSION_KEY
 from minilayup.course.grading.parameters import derive_parameters
-from tests.course.grading.harness import CANVAS_ROSTER, KEY, make_notebook, solve
+from tests.course.grading.harness import CANVAS_ROSTER, KEY, make_notebook, make_worksheet, solve
 
 
 def read_feedback_zip(course, lesson):
@@ -196,7 +196,9 @@ def test_answer_to_an_unknown_exercise_is_reported(course):
 @pytest.mark.parametrize("folder", ["Anna Berg_71_assignsubmission_file", "Anna Berg"])
 def test_wrong_maximum_of_a_moodle_assignment_is_named(course, header, cells, wrong, folder):
     course.put(f"in/{folder}/a.ipynb", 2)
-    output = course.grade("in", roster=f"Identifier;Full name;{header}\nParticipant 71;Anna Berg;{cells}\n")
+    output = course.grade(
+        "in", "--lesson", "04", roster=f"Identifier;Full name;{header}\nParticipant 71;Anna Berg;{cells}\n"
+    )
     assert output.count("maximum grade is") == bool(wrong)
     assert (f"maximum grade is {wrong}, but lesson 04 is worth 2 points" in output) == bool(wrong)
     assert course.moodle() == {"71": "2"}
@@ -215,7 +217,7 @@ def test_maximum_includes_a_selected_lesson_that_nobody_has_submitted(course, ma
 def test_notebook_of_another_week_raises_no_moodle_grade(course, uploader):
     course.put("in/Anna Berg_71_assignsubmission_file/a.ipynb", 1)
     course.put(f"in/{uploader}_assignsubmission_file/b.ipynb", solve(2, "07"))
-    assert "lessons 04 and 07" in course.grade("in", exit_code=2)
+    assert "Pass --lesson" in course.grade("in", exit_code=2)
     assert not list(course.out.iterdir())
     course.grade("in", "--lesson", "04")
     assert {number: grade for number, grade in course.moodle().items() if grade} == {"71": "1"}
@@ -258,3 +260,41 @@ def test_earlier_handout_from_a_reordered_worksheet_keeps_its_parameters(course,
     roster = f"Full name,{header},Adresse\nAnna Berg,Participant 71,anna@example.org\n"
     course.grade("in", "--lesson", "04", "--key", KEY, roster=roster)
     assert course.moodle() == {"71": "2"}
+
+
+def test_moodle_download_needs_its_lesson(course):
+    course.put("week1/Nia Evans_101_assignsubmission_file/a.ipynb", 1)
+    course.put("week2/Nia Evans_201_assignsubmission_file/a.ipynb", 1)
+    course.grade("week1", "--lesson", "04", roster=make_worksheet((101, "Nia Evans", "nia@example.org")))
+    before = {file: file.read_bytes() for file in course.out.rglob("*.*")}
+    worksheet = make_worksheet((201, "Nia Evans", "nia@example.org"))
+    assert "Pass --lesson" in course.grade("week2", roster=worksheet, exit_code=2)
+    assert {file: file.read_bytes() for file in course.out.rglob("*.*")} == before
+
+    course.grade("week2", "--lesson", "07", roster=worksheet)
+    assert course.moodle("moodle/04.csv") == {"101": "1"}
+    assert not any(course.moodle().values())
+    assert [folder.name for folder in course.out.glob("feedback-04/*")] == ["Nia Evans_101_assignsubmission_file_"]
+
+
+@pytest.mark.parametrize(
+    ("file", "remark"), [("a.ipynb", "lesson 04 is not being graded"), ("a.pdf", "a.pdf"), ("", "nothing was handed")]
+)
+def test_moodle_student_without_this_weeks_notebook_gets_feedback(course, file, remark):
+    (course.folder / "in/Nia Evans_201_assignsubmission_file").mkdir(parents=True)
+    if file:
+        course.put(f"in/Nia Evans_201_assignsubmission_file/{file}", 1 if file == "a.ipynb" else "%PDF")
+    for _ in ("the only upload", "the full download"):
+        course.grade("in", "--lesson", "07")
+        feedback = course.out / "feedback-07/Nia Evans_201_assignsubmission_file_/feedback.txt"
+        assert remark in feedback.read_text("utf-8")
+        course.put("in/Wei Li_202_assignsubmission_file/a.ipynb", solve(2, "07"))
+    assert course.moodle("moodle/07.csv") == {"201": "", "202": "2"}
+
+
+def test_mistaken_lesson_leaves_no_trace_after_the_right_one(course):
+    course.put("in/Nia Evans_201_assignsubmission_file/a.ipynb", 1)
+    for lesson in ("04", "07", "04"):
+        course.grade("in", "--lesson", lesson)
+    assert course.moodle() == {"201": "1"}
+    assert not list(course.out.glob("feedback-07/*"))
