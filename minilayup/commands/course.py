@@ -19,7 +19,8 @@ lazy from ..course.grading.gradebook import Gradebook, lock_folder
 lazy from ..course.grading.handout import write_new_files
 lazy from ..course.grading.otter import write_tests
 lazy from ..course.grading.parameters import find_parameterized_exercises, get_default_parameters, read_parameters
-lazy from ..course.grading.records import StudentRecord
+lazy from ..course.grading.project import PROJECT
+lazy from ..course.grading.records import GRADABLE, StudentRecord, describe_lessons
 lazy from ..course.grading.report import write_results, write_tables
 lazy from ..course.grading.results import ClassResults, finalize_results
 lazy from ..course.grading.roster import load_roster
@@ -33,7 +34,6 @@ lazy from ..course.grading.summary import (
 )
 lazy from ..course.grading.text import to_printable
 lazy from ..course.grading.workspace import Limits
-lazy from ..course.lesson import LESSONS
 lazy from ..course.origin import URL_PLACEHOLDER, Origin
 lazy from ..course.site import build
 
@@ -181,10 +181,14 @@ def grade(
         Path | None, typer.Option(help="Class roster (CSV), such as a Canvas or Moodle export. Saved for later runs.")
     ] = None,
     lesson: Annotated[
-        list[str] | None, typer.Option(help="Lesson to grade, such as 04. Can be repeated. Default: all.")
+        list[str] | None,
+        typer.Option(help="Lesson to grade, such as 04, or project. Lessons can be repeated. Default: all lessons."),
     ] = None,
-    seconds: Annotated[float, typer.Option(help="Time limit in seconds for each cell that a student wrote.")] = 120.0,
-    memory: Annotated[float, typer.Option(help="Memory limit in gigabytes for each notebook.")] = 4.0,
+    seconds: Annotated[
+        float,
+        typer.Option(help="Time limit in seconds for each cell that a student wrote, or each part of the project."),
+    ] = 120.0,
+    memory: Annotated[float, typer.Option(help="Memory limit in gigabytes for each submission.")] = 4.0,
     jobs: Annotated[
         int | None, typer.Option(help="Number of students to grade in parallel. Default: as cores and memory allow.")
     ] = None,
@@ -205,19 +209,24 @@ def grade(
         bool, typer.Option("--unconfined", help="Grade without bubblewrap. Student code can then use your files.")
     ] = False,
 ) -> None:
-    """Match submissions to students, then run each notebook in a confined kernel and check its answers.
+    """Match submissions to students, then check each notebook's answers or run the project's tests, confined.
 
     The exit code is 1 if a submission has no final grade: its author is in doubt, its grade is open or grading failed.
     """
 
     def on_graded(record: StudentRecord, remaining: int) -> None:
-        points = ", ".join(f"lesson {number}: {notebook.points} pt" for number, notebook in record.best.items())
+        points = ", ".join(f"{describe_lessons([number])}: {best.points} pt" for number, best in record.best.items())
         outcome = "open" if record.open_lessons else "not graded" if record.is_pending else points or "nothing to grade"
         name = f"{record.name or record.student} {record.number}".strip()  # Two students can have the same name.
         _echo_lines([f"{name}: {outcome} ({remaining} remaining)", *(f"  {remark}" for remark in record.remarks)])
 
     with plain_errors(), _interrupt_on_termination(), ExitStack() as stack:
-        lessons = [choose("lesson", number, LESSONS) for number in lesson or []]
+        lessons = [choose("lesson", number, GRADABLE) for number in lesson or []]
+        if PROJECT in lessons and (set(lessons) != {PROJECT} or numbers):
+            raise ArgumentError(
+                "The project is an assignment of its own, without exercise parameters. "
+                "Pass --lesson project without other lessons and without --numbers."
+            )
         if confirm and again:
             raise ArgumentError("--again would reopen the grades that --confirm accepts. Pass one after the other.")
         shared = read_parameters(numbers) if numbers else None
@@ -238,9 +247,10 @@ def grade(
                 f"Warning: --numbers changes the exercise parameters of lesson {number}. "
                 "Grade each of its downloads with --again, or points from the earlier parameters remain."
             )
-        _echo_lines(confirm_grades(book, download.resolutions, confirm or [], lessons or LESSONS))
+        _echo_lines(confirm_grades(book, download.resolutions, confirm or [], lessons or GRADABLE))
 
-        typer.echo("\nGrading takes 10 to 30 seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")
+        duration = "1 to 3 minutes per project" if PROJECT in lessons else "10 to 30 seconds per notebook"
+        typer.echo(f"\nGrading takes {duration}. Press Ctrl-C to stop; rerun the command to resume.")
         try:
             records = grade_download(download, book, settings, on_graded)
         except KeyboardInterrupt:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from ...errors import ArgumentError
 from .enrollment import Student
 from .gradebook import Gradebook
-from .records import StudentRecord, count_max_points
+from .records import StudentRecord, count_max_points, describe_lessons
 from .resolutions import Resolutions
 
 
@@ -54,4 +54,4 @@ def close_surpassed(book: Gradebook, resolutions: Resolutions) -> Iterator[str]:
 def _confirm(book: Gradebook, record: StudentRecord, lessons: set[str], title: str) -> Iterator[str]:
     if lessons:
         book.write([record.confirm(lessons)])
-        yield f"{title}: {record.student}, lesson {' and '.join(sorted(lessons))}"
+        yield f"{title}: {record.student}, {describe_lessons(lessons)}"

@@ -1,4 +1,4 @@
-"""Access to the notebooks of one submission, and to the files that each notebook may see."""
+"""Access to the notebooks and packages of one submission, and to the files that each notebook may see."""
 
 import re
 import shutil
@@ -10,6 +10,8 @@ from pathlib import Path
 from .files import check_size, list_files, unpack
 from .labels import CANVAS, parse_label
 from .notebook import MAX_NOTEBOOK_BYTES, Notebook, TooLarge, Unreadable, read_notebook
+from .packages import find_packages
+from .project import PACKAGE
 from .records import NO_SUBMISSION_NOTE
 from .submissions import Submission
 from .workspace import copy_files
@@ -19,41 +21,53 @@ CANVAS_REUPLOAD = re.compile(r"-\d+(?=\.\w+$)")  # Canvas renames a second uploa
 
 
 class Contents:
-    """The notebooks of a submission. See `open_submission`.
+    """The notebooks and packages of a submission. See `open_submission`.
 
     Attributes:
         notebooks: The notebooks that can be graded, including those in archives.
+        packages: The copies of the project's package.
         notes: Notes on the files that were left out.
         is_oversized: Whether one of these files exceeds a limit.
     """
 
-    def __init__(self, submission: Submission, scratch: Path) -> None:
+    def __init__(self, submission: Submission, scratch: Path, is_project: bool) -> None:
         self.notebooks: list[Notebook] = []
         self.notes: list[str] = []
         self.is_oversized = False
         self._scratch = scratch
         self._origins: dict[Path, str] = {}  # For each file, the name of the submitted file that it is or came from.
+        self._paths: dict[Path, Path] = {}  # For each file, its path in the submission. An archive counts as a folder.
         self._num_bytes = 0
 
         files, skipped = submission.list_files()
         try:
             for name, file in files:
-                self._add(file, origin=name)
+                self._add(file, Path(name), origin=name)
         except Unreadable as error:
             self._origins.clear()
             self._report("the submission cannot be graded", error)
         self.notes += [f"{name} was skipped, because it is a link or a special file" for name in skipped[:5]]
         self._read_notebooks()
 
-        if not self.notebooks and not self.notes:
-            names = ", ".join(file.name for file in list(self._origins)[:5])
-            note = f"the submission ({names}) contains no notebook. Submit the .ipynb file"
-            self.notes.append(note if names else NO_SUBMISSION_NOTE)
+        named = {self._paths[file]: file for file in self._origins if file not in submission.paths}
+        named |= {Path(name): file for name, file in _restore_names(submission).items() if file in self._origins}
+        self.packages = find_packages(named)
 
-    def _add(self, file: Path, origin: str, depth: int = 0) -> None:
+        names = ", ".join(file.name for file in list(self._origins)[:5])
+        if not names and not self.notes:
+            self.notes.append(NO_SUBMISSION_NOTE)
+        elif is_project:
+            if names and not self.packages:
+                self.notes.append(f"the submission ({names}) contains no file of {PACKAGE}. Submit that folder")
+        elif not self.notebooks and not self.notes:
+            note = f"the submission ({names}) contains no notebook. Submit the .ipynb file"
+            self.notes.append(f"{PACKAGE} was skipped: the project is not being graded" if self.packages else note)
+
+    def _add(self, file: Path, path: Path, origin: str, depth: int = 0) -> None:
         """Record a file, or the contents of an archive."""
         if file.suffix.lower() != ".zip":
             self._origins[file] = origin
+            self._paths[file] = path
             self._num_bytes += file.stat().st_size
             check_size(self._num_bytes, len(self._origins))
             return
@@ -66,7 +80,7 @@ class Contents:
             self._report(f"{file.name} cannot be unpacked", error)
             return
         for member in list_files(folder):
-            self._add(member, origin, depth + 1)
+            self._add(member, path / member.relative_to(folder), origin, depth + 1)
 
     def _read_notebooks(self) -> None:
         candidates = list(filter(_is_notebook_like, self._origins))
@@ -83,14 +97,18 @@ class Contents:
 
 
 @contextmanager
-def open_submission(submission: Submission) -> Iterator[Contents]:
+def open_submission(submission: Submission, is_project: bool = False) -> Iterator[Contents]:
     """Yield a submission's contents. Archives are unpacked into a temporary folder.
+
+    Args:
+        submission: The submission.
+        is_project: Whether it should have the project's package instead of a notebook.
 
     Raises:
         OSError: If this machine cannot read or unpack the files. A problem with their content becomes a note instead.
     """
     with tempfile.TemporaryDirectory(prefix="received-") as scratch:
-        yield Contents(submission, Path(scratch))
+        yield Contents(submission, Path(scratch), is_project)
 
 
 @contextmanager
@@ -103,24 +121,28 @@ def open_working_folder(submission: Submission, notebook: Notebook) -> Iterator[
     # The notebook's own folder is shared with the rest of the class.
     with tempfile.TemporaryDirectory(prefix="received-") as scratch:
         folder = Path(scratch)
-        is_canvas = submission.platform == CANVAS
-        labels = {path: parse_label(path.name, path.is_dir(), is_canvas) for path in submission.paths}
-        for path, label in sorted(labels.items(), key=lambda item: item[1].version):  # The latest upload wins.
-            name = label.file if submission.platform and label.file.strip(".") else path.name
+        for name, path in _restore_names(submission).items():
             if path.is_dir():
                 copy_files(path, folder / name)
             elif path.is_file():
                 shutil.copyfile(path, folder / name)
-                if is_canvas and path.suffix != ".ipynb":
-                    _restore_name(folder / name, {label.file for label in labels.values()})
         yield folder
 
 
-def _restore_name(file: Path, submitted: set[str]) -> None:
-    """Copy a file that Canvas may have renamed to its former name, unless a submitted file has that name."""
-    name = CANVAS_REUPLOAD.sub("", file.name)
-    if name != file.name and name not in submitted:
-        shutil.copyfile(file, file.with_name(name))
+def _restore_names(submission: Submission) -> dict[str, Path]:
+    """Return a submission's paths by the names that they had before a platform changed them."""
+    is_canvas = submission.platform == CANVAS
+    labels = {path: parse_label(path.name, path.is_dir(), is_canvas) for path in submission.paths}
+    submitted = {label.file for label in labels.values()}
+    paths = {}
+    for path, label in sorted(labels.items(), key=lambda item: item[1].version):  # The latest upload wins.
+        name = label.file if submission.platform and label.file.strip(".") else path.name
+        paths[name] = path
+        former = CANVAS_REUPLOAD.sub("", name)
+        # A student may have chosen both data.csv and data-1.csv, but no module can have a hyphen.
+        if is_canvas and path.suffix != ".ipynb" and (path.suffix == ".py" or former not in submitted):
+            paths[former] = path
+    return paths
 
 
 def _is_notebook_like(file: Path) -> bool:

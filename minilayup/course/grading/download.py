@@ -19,6 +19,7 @@ from .matching import Match, Matcher
 from .migration import open_enrollment
 from .notebook import Notebook, Unreadable
 from .parameters import derive_parameters
+from .project import PROJECT
 from .records import StudentRecord, find_main_assignment, join_assignment, list_lessons
 from .resolutions import Resolutions, list_keys, normalize_key
 from .roster import Roster
@@ -41,7 +42,7 @@ class Download:
         resolutions: The instructor's decisions.
         update: The changes that the roster made, if one was passed.
         is_worksheet_used: Whether the roster's participant numbers belong to this download.
-        is_other_lesson: Whether hardly any notebook belongs to the selected lessons.
+        is_other_lesson: Whether hardly any submission belongs to the selected lessons.
         withdrawn: The records that were waiting to be graded, but whose files have been renamed or removed.
         changed_lessons: The lessons that earlier runs have graded with other exercise parameters.
     """
@@ -82,13 +83,14 @@ def match_download(
             parameters or the lessons are needed but missing or wrong. No result or student has changed then.
     """
     lessons = settings.lessons
+    is_project = PROJECT in lessons
     enrollment, adopted = open_enrollment(book)
     listed = Enrollment(roster.entries if roster else ())
 
     def is_known(name: str) -> bool:
         return bool(enrollment.find_by_label(name) or listed.find_by_label(name))
 
-    with open_download(path, is_known, [*excluded, book.folder]) as submissions:
+    with open_download(path, is_known, [*excluded, book.folder], is_project) as submissions:
         if not lessons and any(submission.platform == MOODLE for submission in submissions):
             raise ArgumentError(
                 "Nothing was graded, because a Moodle download does not say which assignment it belongs to. "
@@ -96,10 +98,14 @@ def match_download(
             )
         source = to_printable(os.path.relpath(path.resolve(), book.folder.resolve()))
         found = [_preview(submission) for submission in submissions]
-        selected = [[notebook for notebook in own if settings.is_selected(notebook.lesson)] for own in found]
+        selected = [[notebook for notebook in own.notebooks if settings.is_selected(notebook.lesson)] for own in found]
+        own_lessons = [
+            {PROJECT} if is_project and own.has_package else {notebook.lesson for notebook in notebooks}
+            for own, notebooks in zip(found, selected)
+        ]
         # After a mistaken --lesson, Moodle's numbers for another assignment must not be stored for these lessons.
-        is_other_lesson = 4 * sum(map(bool, selected)) < sum(map(bool, found))
-        assignments = [""] * len(found) if is_other_lesson else _detect_assignments(submissions, selected, lessons)
+        is_other_lesson = 4 * sum(map(bool, own_lessons)) < sum(bool(own.notebooks) or own.has_package for own in found)
+        assignments = [""] * len(found) if is_other_lesson else _detect_assignments(submissions, own_lessons, lessons)
         records = _describe_all(submissions, assignments, source)
         assignment = find_main_assignment(assignments, default=join_assignment(lessons))
 
@@ -138,12 +144,20 @@ def match_download(
         )
 
 
-def _preview(submission: Submission) -> list[Notebook]:
-    """Return a submission's notebooks without their cells, which would take too much memory for a whole class."""
+@dataclass(frozen=True)
+class _Preview:
+    """What a submission has to grade. Its notebooks lack their cells, which would take too much memory for a class."""
+
+    notebooks: Sequence[Notebook] = ()
+    has_package: bool = False
+
+
+def _preview(submission: Submission) -> _Preview:
     # Grading opens the submission again, and then reports the error and schedules a retry.
     with suppress(Exception), open_submission(submission) as contents:
-        return [replace(notebook, code=[], outputs=[]) for notebook in contents.notebooks]
-    return []
+        notebooks = [replace(notebook, code=[], outputs=[]) for notebook in contents.notebooks]
+        return _Preview(notebooks, bool(contents.packages))
+    return _Preview()
 
 
 def _preview_graded(
@@ -156,19 +170,19 @@ def _preview_graded(
         path = book.folder.resolve() / source
         with suppress(ArgumentError), open_download(path, is_known, [*excluded, book.folder]) as submissions:
             unchanged = [submission for submission in submissions if _describe(submission, "", source).key in graded]
-            notebooks += [notebook for submission in unchanged for notebook in _preview(submission)]
+            notebooks += [notebook for submission in unchanged for notebook in _preview(submission).notebooks]
     return [notebook for notebook in notebooks if notebook.lesson == lesson]
 
 
 def _detect_assignments(
-    submissions: Sequence[Submission], found: Sequence[list[Notebook]], lessons: Sequence[str]
+    submissions: Sequence[Submission], found: Sequence[set[str]], lessons: Sequence[str]
 ) -> list[str]:
     """Return each submission's assignment: its own lessons, or for Moodle those of its folder as a whole."""
     folders: defaultdict[Path, set[str]] = defaultdict(set)
     groups = []
     for submission, own in zip(submissions, found):
         groups.append(folders[submission.paths[0].parent] if submission.platform == MOODLE else set())
-        groups[-1].update(notebook.lesson for notebook in own)
+        groups[-1].update(own)
 
     for group in folders.values():
         group.update(() if group else lessons)

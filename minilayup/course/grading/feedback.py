@@ -1,12 +1,18 @@
 """The plain-text feedback that each student receives."""
 
+import io
 import json
 import textwrap
-from collections.abc import Mapping
+import zipfile
+from collections.abc import Iterator, Mapping
 
 from ..lesson import LESSONS
 from .conditions import remove_advice
-from .records import StudentRecord, count_max_points, get_exercises
+from .project import PROJECT, list_parts
+from .records import GradedNotebook, StudentRecord, count_max_points, get_exercises
+
+NOT_ATTEMPTED = "– Not attempted."
+PROJECT_SUFFIXES = (".zip", ".py", ".md")  # Of the project's files under whose names `wrap_feedback` can return it.
 
 
 def format_feedback(record: StudentRecord, lessons: Mapping[str, int]) -> str:
@@ -20,26 +26,51 @@ def format_feedback(record: StudentRecord, lessons: Mapping[str, int]) -> str:
     best = record.best
     for lesson in lessons:
         notebook = best.get(lesson)
-        title = f"Lesson {lesson}, {LESSONS[lesson].replace('_', ' ')}"
+        is_project = lesson == PROJECT
+        title = "The project" if is_project else f"Lesson {lesson}, {LESSONS[lesson].replace('_', ' ')}"
         if notebook is None:
-            lines += [f"{title}: {'not graded yet' if lesson in record.open_lessons else 'no notebook to grade'}", ""]
+            missing = f"no {'code' if is_project else 'notebook'} to grade"
+            lines += [f"{title}: {'not graded yet' if lesson in record.open_lessons else missing}", ""]
             continue
 
         lines += [f"{title}: {notebook.points} of {count_max_points(lessons, only=lesson)} points", ""]
-        for id, verdict in notebook.verdicts.items():
-            exercise = get_exercises(lesson).get(id)
-            if exercise is None:
-                lines += [f"{id} (no longer part of the lesson)", str(verdict), ""]
-            elif verdict.tried or exercise.graded:
-                suffix = "" if exercise.graded else " (optional)"
-                # A cell that fails never assigns its answer, and leaves a note.
-                missing = "– No answer was found. A remark above may say why." if notebook.notes else "– Not attempted."
-                result = str(verdict) if verdict.tried else missing
-                lines += [f"{id} {exercise.title}{suffix}", result, ""]
+        lines += _describe_tests(notebook) if is_project else _describe_exercises(notebook)
     return "\n".join(lines)
 
 
-def format_feedback_notebook(text: str) -> str:
-    """Return a notebook that shows the feedback. It is indented, so that Markdown displays students' text verbatim."""
-    cell = {"cell_type": "markdown", "metadata": {}, "source": textwrap.indent(text, "    ")}
-    return json.dumps({"cells": [cell], "metadata": {}, "nbformat": 4, "nbformat_minor": 4})
+def _describe_exercises(notebook: GradedNotebook) -> Iterator[str]:
+    for id, verdict in notebook.verdicts.items():
+        exercise = get_exercises(notebook.lesson).get(id)
+        if exercise is None:
+            yield from (f"{id} (no longer part of the lesson)", str(verdict), "")
+        elif verdict.tried or exercise.graded:
+            suffix = "" if exercise.graded else " (optional)"
+            # A cell that fails never assigns its answer, and leaves a note.
+            missing = "– No answer was found. A remark above may say why." if notebook.notes else NOT_ATTEMPTED
+            yield from (f"{id} {exercise.title}{suffix}", str(verdict) if verdict.tried else missing, "")
+
+
+def _describe_tests(result: GradedNotebook) -> Iterator[str]:
+    for part in list_parts():
+        verdicts = {name: result.verdicts[id] for id, name in part.tests.items() if id in result.verdicts}
+        points = part.points_per_test * sum(verdict.passed for verdict in verdicts.values())
+        yield f"{part.title}: {points} of {part.points_per_test * len(part.tests)} points"
+        for name, verdict in verdicts.items():
+            outcome = "✔ Passed." if verdict.passed else str(verdict) if verdict.tried else NOT_ATTEMPTED
+            yield textwrap.indent(f"{name} {outcome}", "  ")
+        yield ""
+
+
+def wrap_feedback(text: str, name: str) -> bytes:
+    """Return the feedback as a file that opens under a submitted file's name, which is how Canvas returns it."""
+    if name.lower().endswith(".zip"):
+        content = io.BytesIO()
+        with zipfile.ZipFile(content, "w") as archive:
+            archive.writestr("feedback.txt", text)
+        return content.getvalue()
+
+    indented = textwrap.indent(text, "    ")  # Markdown then displays students' text verbatim.
+    if not name.lower().endswith(".ipynb"):
+        return indented.encode()
+    cell = {"cell_type": "markdown", "metadata": {}, "source": indented}
+    return json.dumps({"cells": [cell], "metadata": {}, "nbformat": 4, "nbformat_minor": 4}).encode()

@@ -17,7 +17,7 @@ from ...errors import ArgumentError, warn
 from .records import StudentRecord, from_json
 
 FILE = "book.jsonl"
-FORMAT = 2
+FORMAT = 3  # Format 2 lacks the project, whose results its readers would call corrupt.
 
 
 class Gradebook:

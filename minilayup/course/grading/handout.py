@@ -18,13 +18,13 @@ from ..writing import explain_write_errors, write_file
 from .instructions import format_instructions
 from .notebook import SEED_VERSION, SEED_VERSION_KEY
 from .parameters import derive_parameters, pass_parameters, select_parameters
+from .project import PROJECT
 from .roster import Entry, make_folder_names
 from .text import read_text
 
 Files = dict[str, bytes]  # Relative path -> file content.
 
-EXPERIMENT = "quick_gpu_experiment"  # The notebook that is not a lesson. It is exported only on request.
-PROJECT = "project"  # So is the programming project.
+EXPERIMENT = "quick_gpu_experiment"  # Not a lesson. Like the project, it is exported only on request.
 EXERCISE_CELL_ID = re.compile(r"(?P<role>exercise|check)-\d\d-(?P<index>\d)")
 
 # The start of a handout's setup cell. It has to run on older releases, and only prints, because most cells still work.

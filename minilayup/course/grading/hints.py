@@ -5,11 +5,14 @@ import re
 from functools import cache, lru_cache
 from pathlib import Path
 
+from ..bundled import shipped_notebooks
 from ..exercise import Verdict
+from .project import PROJECT
 
 CHECKS = Path(__file__).parents[1] / "lessons"
-JUDGE = Path(__file__).with_name("judge.py")  # It gives the hint for an answer that hangs or crashes.
-QUOTED_LINE = re.compile(r"\bline \d+ of ")  # Every check introduces a student's code with these words.
+JUDGES = list(Path(__file__).parent.glob("*judge.py"))  # They give the hint for code that hangs or crashes.
+# Every check, and the project's tests, introduce a student's code with these words.
+QUOTED_LINE = re.compile(r"\bline \d+ of |It was raised here:")
 SENTENCE_END = re.compile(r"(?<=[.?!])\s+")
 WORD = re.compile(r"[^\W\d_]+|[^\s\d]")  # Any other character counts as a word too.
 LONG_NUMBER = re.compile(r"(?<![\d.])\d{5,}")  # Possibly a student number that was entered as an answer.
@@ -42,7 +45,8 @@ def _keep_own_sentences(hint: str) -> str:
 
 @cache
 def _load_vocabulary() -> frozenset[str]:
-    """Return the words in the string literals of the checks."""
-    trees = (ast.parse(file.read_text("utf-8")) for file in [*CHECKS.glob("*.py"), JUDGE])
+    """Return the words in the string literals of the checks and of the project's tests."""
+    files = [*CHECKS.glob("*.py"), *JUDGES, *(shipped_notebooks() / PROJECT).glob("tests/*.py")]
+    trees = (ast.parse(file.read_text("utf-8")) for file in files)
     constants = (node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant))
     return frozenset(word for text in constants if isinstance(text, str) for word in WORD.findall(text.casefold()))

@@ -29,7 +29,7 @@ COPY_PREFIX = re.compile(r"^(copy of|kopie von|copi[ae] d[ei]) ", re.IGNORECASE)
 GENERIC_WORD = re.compile(
     r"(submissions?|downloads?|uploads?|received|attachments?|archive|abgaben?|late|e?mail|inbox|week|woche|lesson"
     r"|assignment|homework|hw|exercises?|lab|section|tutorial|handout|notebooks?|solutions?|answers?|minilayup"
-    r"|final|draft|copy|of|old|new|backup|version|v|untitled|checkpoint|ipynb|checkpoints)\d*"
+    r"|project|mylayup|final|draft|copy|of|old|new|backup|version|v|untitled|checkpoint|ipynb|checkpoints)\d*"
 )
 NUMBERED_SUBMISSION = re.compile(r"submission[_ -]?\d+", re.IGNORECASE)  # Another platform's ID for one student's work.
 

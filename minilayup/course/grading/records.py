@@ -11,8 +11,11 @@ from typing import Any, Literal
 from ..exercise import Exercise, Verdict
 from ..lesson import LESSONS, Lesson
 from .labels import CANVAS
+from .project import PROJECT, list_parts
 
 Status = Literal["graded", "failed", "unmatched", "ignored"]
+
+GRADABLE = (*LESSONS, PROJECT)  # The grader treats the project as a lesson, and its tests as exercises.
 
 NO_SUBMISSION_NOTE = "nothing was handed in"
 
@@ -24,11 +27,11 @@ LEGACY_MISMATCH_NOTE = "lesson {lesson} asks with other numbers than this studen
 
 @dataclass(frozen=True)
 class GradedNotebook:
-    """The grading result for one notebook.
+    """The grading result for one notebook, or for one copy of the project's package.
 
     Attributes:
-        lesson: The lesson number, such as "04".
-        file: The notebook's file name.
+        lesson: The lesson number, such as "04", or "project".
+        file: The name of the notebook or package.
         verdicts: The verdict for each exercise ID.
         notes: Problems found while reading or running the notebook.
         digest: The `StudentRecord.digest` that it was graded under, or "" if grading or a regrade is incomplete.
@@ -44,8 +47,9 @@ class GradedNotebook:
 
     @property
     def points(self) -> int:
-        """The number of graded exercises that passed."""
-        return sum(self.verdicts[id].passed for id in list_graded_exercises(self.lesson) if id in self.verdicts)
+        """The points of the exercises that passed."""
+        points = get_points(self.lesson)
+        return sum(points.get(id, 0) for id, verdict in self.verdicts.items() if verdict.passed)
 
     @property
     def is_open(self) -> bool:
@@ -125,7 +129,7 @@ class StudentRecord:
         """The lessons whose grade is open."""
         return {notebook.lesson for notebook in self.books if notebook.is_open}
 
-    def confirm(self, lessons: Collection[str] = LESSONS) -> StudentRecord:
+    def confirm(self, lessons: Collection[str] = GRADABLE) -> StudentRecord:
         """Return a copy in which the open grades of these lessons are final as they stand."""
         record = replace(self, books=[book.confirm() if book.lesson in lessons else book for book in self.books])
         # Without a digest, grading has failed for another reason too.
@@ -184,7 +188,9 @@ class StudentRecord:
             remarks += notebook.notes
             others = [other for other in self.books if other.lesson == lesson]
             if any((other.file, other.verdicts) != (notebook.file, notebook.verdicts) for other in others):
-                remarks.append(f"lesson {lesson} has several results, and the best one counts: {notebook.file}")
+                remarks.append(
+                    f"{describe_lessons([lesson])} has several results, and the best one counts: {notebook.file}"
+                )
         for notebook in self.books:
             if notebook.is_open:
                 remarks += [f"{notebook.file} has {notebook.points} pt so far", *notebook.notes]
@@ -197,9 +203,16 @@ def from_json(data: dict[str, Any]) -> StudentRecord:
     for notebook in data.pop("books"):
         verdicts = {id: Verdict(**verdict) for id, verdict in notebook.pop("verdicts").items()}
         notebooks.append(GradedNotebook(**notebook, verdicts=verdicts))
-        if notebook["lesson"] not in LESSONS:
+        if notebook["lesson"] not in GRADABLE:
             raise ValueError(f"there is no lesson {notebook['lesson']}")
     return StudentRecord(**data, books=notebooks)
+
+
+def describe_lessons(lessons: Iterable[str], conjunction: str = "and") -> str:
+    """Return a phrase such as "lesson 04 and 05" or "the project"."""
+    ordered = sorted(lessons)
+    names = f" {conjunction} ".join(f"the {lesson}" if lesson == PROJECT else lesson for lesson in ordered)
+    return names if ordered == [PROJECT] else f"lesson {names}"
 
 
 def join_assignment(lessons: Iterable[str]) -> str:
@@ -225,12 +238,21 @@ def find_main_assignment(assignments: Iterable[str], default: str = "") -> str:
 @cache
 def get_exercises(lesson: str, edition: float = math.inf) -> Mapping[str, Exercise]:
     """Return the exercises of a lesson's edition by ID, with their default parameters. It defaults to the latest."""
-    return {id: exercise for id, exercise in Lesson(lesson).exercises.items() if exercise.edition <= edition}
+    exercises = {} if lesson == PROJECT else Lesson(lesson).exercises
+    return {id: exercise for id, exercise in exercises.items() if exercise.edition <= edition}
+
+
+@cache
+def get_points(lesson: str, edition: float = math.inf) -> Mapping[str, int]:
+    """Return the points of a lesson's graded exercises, or of the project's tests, by ID."""
+    if lesson == PROJECT:
+        return {id: part.points_per_test for part in list_parts() for id in part.tests}
+    return {id: 1 for id, exercise in get_exercises(lesson, edition).items() if exercise.graded}
 
 
 def list_graded_exercises(lesson: str, edition: float = math.inf) -> list[str]:
-    """Return the IDs of a lesson's exercises that are worth a point, leaving out the optional ones."""
-    return [id for id, exercise in get_exercises(lesson, edition).items() if exercise.graded]
+    """Return the IDs of a lesson's exercises that are worth points, leaving out the optional ones."""
+    return list(get_points(lesson, edition))
 
 
 def count_max_points(editions: Mapping[str, int], only: str | None = None) -> int:
@@ -240,4 +262,4 @@ def count_max_points(editions: Mapping[str, int], only: str | None = None) -> in
         editions: The edition of each lesson.
         only: The one lesson to count. Default: all.
     """
-    return sum(len(list_graded_exercises(lesson, editions[lesson])) for lesson in editions if only in (None, lesson))
+    return sum(sum(get_points(lesson, editions[lesson]).values()) for lesson in editions if only in (None, lesson))

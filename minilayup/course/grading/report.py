@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from ..lesson import LESSONS
 from ..writing import write_file
-from .feedback import format_feedback, format_feedback_notebook
+from .feedback import format_feedback, wrap_feedback
 from .labels import CANVAS
-from .records import StudentRecord, split_assignment
+from .project import PROJECT
+from .records import GRADABLE, StudentRecord, describe_lessons, split_assignment
 from .resolutions import make_files_key
 from .results import ClassResults
 from .statistics import render_page
@@ -45,10 +45,10 @@ def write_results(folder: Path, results: ClassResults) -> list[Path]:
         The files that an instructor needs first: the spreadsheet, the statistics page and Moodle's import file.
     """
     _write_feedback(folder / "feedback", results.students, results.editions)
-    for lesson in LESSONS:  # Including those whose results have all been withdrawn.
+    for lesson in GRADABLE:  # Including those whose results have all been withdrawn.
         editions = {lesson: results.get_edition(lesson)}
-        notebooks = _write_feedback(folder / f"feedback-{lesson}", results.by_lesson.get(lesson, []), editions)
-        _write_canvas_feedback(folder / "canvas" / f"{lesson}.zip", notebooks)
+        texts = _write_feedback(folder / f"feedback-{lesson}", results.by_lesson.get(lesson, []), editions)
+        _write_canvas_feedback(folder / "canvas" / f"{lesson}.zip", texts)
     write_tables(folder, results)
 
     graded = [record for record in results.students if record.best or not record.is_pending]
@@ -58,7 +58,7 @@ def write_results(folder: Path, results: ClassResults) -> list[Path]:
 
 
 def _write_feedback(folder: Path, records: Sequence[StudentRecord], editions: Mapping[str, int]) -> dict[str, str]:
-    """Write one file per student, and return the texts by the name of the student's latest notebook on Canvas."""
+    """Write one file per student, and return the texts by the name of the student's latest file on Canvas."""
     # A student's folder can get a new name, such as the next Moodle participant number.
     current = {record.student for record in records}
     for file in list(folder.glob("*/feedback.txt")):
@@ -83,7 +83,7 @@ def _write_canvas_feedback(file: Path, texts: Mapping[str, str]) -> None:
         content = io.BytesIO()
         with zipfile.ZipFile(content, "w") as archive:
             for name, text in texts.items():
-                archive.writestr(name, format_feedback_notebook(text))
+                archive.writestr(name, wrap_feedback(text, name))
         write_atomically(file, content.getvalue())
 
 
@@ -108,7 +108,7 @@ def write_tables(folder: Path, results: ClassResults) -> None:
 def _write_canvas_imports(folder: Path, results: ClassResults) -> None:
     on_canvas = results.imports.get(CANVAS, [])
     _remove_term_import(folder / "canvas.csv")
-    for lesson in LESSONS:
+    for lesson in GRADABLE:
         # Canvas takes an empty cell for a deleted grade, so only students with final points are listed.
         graded = [record for record in on_canvas if lesson in record.best.keys() - record.open_lessons]
         file = folder / "canvas" / f"{lesson}.csv"
@@ -130,8 +130,8 @@ def _write_moodle_imports(folder: Path, results: ClassResults) -> None:
             write_csv(folder / "moodle" / f"{assignment}.csv", rows)
         if assignment == results.enrollment.assignment:
             write_csv(folder / MOODLE_IMPORT, rows)
-    for file in list(folder.glob("moodle/[0-9][0-9]*.csv")):
-        if file.stem not in results.imports and file.stem.replace("+", "").isdigit():
+    for file in list(folder.glob("moodle/*.csv")):
+        if file.stem not in results.imports and set(file.stem.split("+")).issubset(GRADABLE):
             file.unlink()
 
 
@@ -144,8 +144,9 @@ def _tabulate_files(results: ClassResults) -> Rows:
         key = make_files_key(record)
         outcomes: dict[str, list[str]] = {file: [] for file in record.files}
         for notebook in record.books:
-            outcome = f"{'open' if notebook.is_open else 'graded'} for lesson {notebook.lesson}"
-            outcomes.setdefault(notebook.origin or notebook.file, []).append(outcome)
+            outcome = f"{'open' if notebook.is_open else 'graded'} for {describe_lessons([notebook.lesson])}"
+            for file in record.files if notebook.lesson == PROJECT else [notebook.origin or notebook.file]:
+                outcomes.setdefault(file, []).append(outcome)
 
         for file, graded in outcomes.items():
             outcome = "; ".join(dict.fromkeys(graded)) or "no notebook to grade"

@@ -6,10 +6,12 @@ from dataclasses import replace
 
 from .editions import apply_editions, choose_editions
 from .enrollment import Enrollment, Student
+from .feedback import PROJECT_SUFFIXES
 from .file_names import make_unique, to_file_name
 from .gradebook import Gradebook
 from .labels import CANVAS, MOODLE, format_label
-from .records import NO_SUBMISSION_NOTE, StudentRecord, get_exercises, list_lessons, split_assignment
+from .project import PROJECT
+from .records import NO_SUBMISSION_NOTE, StudentRecord, describe_lessons, get_exercises, list_lessons, split_assignment
 from .resolutions import Resolutions
 from .text import drop_repeats
 
@@ -21,7 +23,7 @@ class ClassResults:
     """Everything that the reports show.
 
     In a student's combined record, ``student`` is the name of the feedback folder, and ``files`` are the download
-    names under which Canvas accepts a notebook as feedback.
+    names under which Canvas accepts feedback.
 
     Args:
         book: The grade book, in which each result has an author.
@@ -80,7 +82,7 @@ class ClassResults:
         }
         for record in self.students if self.imports else []:
             if lessons := [lesson for lesson in record.best if (record.identity, lesson) not in imported]:
-                yield f"{record.name}, lesson {' and '.join(lessons)}"
+                yield f"{record.name}, {describe_lessons(lessons)}"
 
     def _combine_all(
         self,
@@ -117,7 +119,13 @@ class ClassResults:
             number = number or next((record.number for record in reversed(records) if record.number), "")
             if self.enrollment.enrolled:
                 notes.append("this student is not on the roster")
-        on_canvas = [file for record in records if record.platform == CANVAS for file in record.files]
+        returnable = [
+            file
+            for record in records
+            for file in record.files
+            if record.platform == CANVAS
+            and file.lower().endswith(PROJECT_SUFFIXES if PROJECT in record.lessons else ".ipynb")
+        ]
         return StudentRecord(
             student=folder,
             name=student.name,
@@ -126,7 +134,7 @@ class ClassResults:
             notes=notes,
             status="failed" if any(record.is_pending for record in records) else "graded",
             identity=student.id,
-            files=[file for file in on_canvas if file.lower().endswith(".ipynb")],
+            files=returnable,
         )
 
     def _select_lesson(self, lesson: str) -> list[StudentRecord]:

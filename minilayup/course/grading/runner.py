@@ -22,6 +22,8 @@ from .labels import MOODLE
 from .migration import iter_legacy_digests
 from .notebook import Notebook
 from .parameters import complete_parameters, derive_parameters, select_parameters
+from .project import PROJECT
+from .project_judge import ProjectJudge
 from .records import GradedNotebook, StudentRecord
 from .settings import Settings
 from .submissions import Submission
@@ -55,9 +57,10 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
         with create_workspace(is_confined=True) as workspace:
             check_confinement(workspace.prefix, workspace.environment)
 
-    grader = _Grader(settings, download.enrollment)
+    num_threads = max(1, min(len(jobs), settings.jobs or _count_default_jobs()))
+    grader = _Grader(settings, download.enrollment, num_threads)
     records = []
-    with ThreadPoolExecutor(settings.jobs or _count_default_jobs()) as pool:
+    with ThreadPoolExecutor(num_threads) as pool:
         try:
             futures = [pool.submit(grader.grade, job) for job in jobs]
             for future in iter_completed(futures):
@@ -184,21 +187,26 @@ class _Grader:
         settings: The options.
         enrollment: The class.
         stop: An event that cancels grading.
+        project_judge: The judge of the project's packages.
         setup_failures: The latest consecutive failures of each lesson's setup.
     """
 
-    def __init__(self, settings: Settings, enrollment: Enrollment) -> None:
+    def __init__(self, settings: Settings, enrollment: Enrollment, num_threads: int) -> None:
         self.settings = settings
         self.enrollment = enrollment
         self.stop = Event()
+        self.project_judge = ProjectJudge(settings.limits, num_threads, self.stop)
         self.setup_failures: defaultdict[str, list[str]] = defaultdict(list)
 
     def grade(self, job: _Job) -> StudentRecord:
         """Grade a submission. If that fails, the record keeps the finished notebooks and is retried on the next run."""
         books: list[GradedNotebook] = []
+        is_project = PROJECT in self.settings.lessons
         try:
-            with open_submission(job.submission) as contents:
+            with open_submission(job.submission, is_project) as contents:
                 notes = contents.notes
+                for package in contents.packages if is_project else ():
+                    books.append(self.project_judge.judge(package))
                 for notebook in contents.notebooks:
                     if self.settings.is_selected(notebook.lesson):
                         books.append(self._grade_notebook(job, notebook))

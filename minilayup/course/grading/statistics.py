@@ -13,6 +13,7 @@ from .hints import anonymize_hint
 from .records import StudentRecord, count_max_points
 
 MAX_PLOTTED_HINTS = 12  # The table lists all hints.
+MAX_TICKS = 40  # More would overlap.
 
 
 @dataclass(frozen=True)
@@ -81,7 +82,8 @@ def _plot_points(records: Sequence[StudentRecord], lessons: Mapping[str, int]) -
         axes.bar_label(bars, [str(counts[total] or "") for total in totals])
         axes.margins(y=0.2)  # Leave space for the label of the tallest bar.
         axes.spines["left"].set_visible(False)
-        axes.set(title=title, xlabel=f"points (out of {max_points})", xticks=totals, yticks=[])
+        ticks = totals if max_points <= MAX_TICKS else totals[::10]
+        axes.set(title=title, xlabel=f"points (out of {max_points})", xticks=ticks, yticks=[])
         figure.set_layout_engine("constrained")
 
     description = ", ".join(f"{counts[total]} scored {total}" for total in totals if counts[total])

@@ -1,5 +1,6 @@
 """Discovery of submissions in a plain folder or in a Canvas or Moodle download."""
 
+import os
 import re
 import zipfile
 from collections import Counter
@@ -14,6 +15,7 @@ from ..lesson import LESSONS
 from .files import ARCHIVE_ERRORS, is_system_file, list_files, unpack
 from .labels import CANVAS, LESSON_NAME, Label, format_label, is_full_name, is_generic, parse_label, parse_plain_label
 from .notebook import Unreadable
+from .project import PACKAGE, list_modules
 from .text import to_printable
 
 MAX_FOLDER_DEPTH = 4  # Of the folders that may enclose the students' submissions.
@@ -49,17 +51,10 @@ class Submission:
         files = [(str(file.relative_to(parent)), file) for path in self.paths for file in list_files(path, others)]
         return files, [str(path.relative_to(parent)) for path in others]
 
-    def may_have_notebook(self) -> bool:
-        """Return whether a file is named like a notebook or an archive, or whether that cannot be determined."""
-        try:
-            return any(NOTEBOOK_OR_ARCHIVE.search(file.name) for path in self.paths for file in list_files(path))
-        except OSError:  # Grading reports the error.
-            return True
-
 
 @contextmanager
 def open_download(
-    path: Path, is_known: Callable[[str], bool], excluded: Collection[Path]
+    path: Path, is_known: Callable[[str], bool], excluded: Collection[Path], is_project: bool = False
 ) -> Iterator[list[Submission]]:
     """Yield the submissions in a folder or zip archive, one per author. An empty subfolder also counts as one.
 
@@ -71,13 +66,15 @@ def open_download(
         path: The folder or zip archive.
         is_known: Returns whether a name belongs to a student of the class.
         excluded: Files and folders that are not submissions, such as the roster.
+        is_project: Whether the submissions are for the project.
     """
     fix = "Pass the folder or zip archive that contains the submissions."
     if not path.exists():
         raise ArgumentError(f"{str(path)!r} does not exist. {fix}")
 
+    modules = list_modules() if is_project else ()
     with TemporaryDirectory(prefix="received-") as scratch:
-        scanner = _Scanner(is_known, set(map(Path.resolve, excluded)), Path(scratch).resolve())
+        scanner = _Scanner(is_known, set(map(Path.resolve, excluded)), Path(scratch).resolve(), modules)
         try:
             folder = path if path.is_dir() else unpack(path, scanner.scratch)
             submissions = scanner.scan(folder.resolve(), depth=0)
@@ -95,11 +92,15 @@ def open_download(
 
 @dataclass
 class _Scanner:
-    """A recursive search for submissions. It unpacks archives into ``scratch``. See `open_download`."""
+    """A recursive search for submissions. See `open_download`.
+
+    It unpacks archives into ``scratch``. Files with the names of ``modules`` count as work, as notebooks do.
+    """
 
     is_known: Callable[[str], bool]
     excluded: set[Path]
     scratch: Path
+    modules: Collection[str]
 
     def scan(self, folder: Path, depth: int) -> list[Submission]:
         labels = self._read_labels(folder)
@@ -131,14 +132,27 @@ class _Scanner:
         for path, label in labels.items():
             if label.platform == CANVAS and num_names[label.number] > 1:
                 labels[path] = parse_plain_label(to_printable(path.name), is_folder=False)
+            elif path.name in self.modules:
+                labels[path] = Label("")
         return {path: label for path, label in labels.items() if label.platform or not _is_hidden(path)}
+
+    def _may_have_work(self, submission: Submission) -> bool:
+        """Return whether a file is named like a notebook, a module or an archive, or whether that is unknown."""
+        try:
+            names = [file.name for path in submission.paths for file in list_files(path)]
+        except OSError:  # Grading reports the error.
+            return True
+        if submission.platform and self.modules:  # The platform has changed the names.
+            return True
+        return any(NOTEBOOK_OR_ARCHIVE.search(name) or name in self.modules for name in names)
 
     def _is_identified(self, author: Submission | Label) -> bool:
         return bool(author.platform) or (self.is_known(author.name) and not is_generic(author.name))
 
     def _scan_class(self, path: Path, label: Label, is_only_entry: bool, depth: int) -> list[Submission]:
         """Return the submissions in a folder or archive, or an empty list if it is itself one student's work."""
-        if depth == MAX_FOLDER_DEPTH:
+        is_package = path.name == PACKAGE and any(os.path.exists(path / name) for name in self.modules)
+        if depth == MAX_FOLDER_DEPTH or is_package:
             return []
         is_section = len(label.name) <= 2  # As in "B" or "04".
         is_wrapper = is_generic(label.name) or is_section or (is_only_entry and not self._is_identified(label))
@@ -151,7 +165,7 @@ class _Scanner:
                 inner = self.scan(unpack(path, self.scratch), depth + 1)
 
         others = [submission for submission in inner if submission.name != label.name or not submission.name]
-        authors = [submission for submission in others if submission.may_have_notebook()]
+        authors = [submission for submission in others if self._may_have_work(submission)]
         if sum(map(self._is_identified, authors)) >= (1 if is_wrapper else 2):
             return inner
         if is_generic(label.name):
@@ -170,27 +184,39 @@ class _Scanner:
     ) -> list[Submission]:
         """Add the files that name no author to a folder's other submissions, under the name of the folder."""
         label = parse_label(to_printable(folder.name), is_folder=True)
-        is_student = self._is_identified(label) or _is_repository(folder, named, unnamed)
+        is_student = self._is_identified(label) or self._is_repository(folder, named, unnamed)
         if not unnamed and not is_student:
             return named
 
         def is_attachment(submission: Submission) -> bool:
             if self._is_identified(submission) or submission.paths[0].parent != folder:
                 return False
-            return is_student or not submission.may_have_notebook()
+            return is_student or not self._may_have_work(submission)
 
         others = [submission for submission in named if not is_attachment(submission)]
         separate = [
             Submission(to_printable(path.name), name="", number="", platform="", paths=[path]) for path in unnamed
         ]
         is_class = bool(others) or is_generic(label.name) or (is_top and not is_full_name(label.name))
-        if (is_student and others) or (not is_student and is_class and _has_repeats(separate)):
+        if (is_student and others) or (not is_student and is_class and self._has_repeats(separate)):
             return named + separate
 
         if others:
             return [*named, _make_submission(folder, label, unnamed)]
         paths = sorted([*unnamed, *(path for attachment in named for path in attachment.paths)])
         return [_make_submission(folder, label, paths)] if paths else []
+
+    def _is_repository(self, folder: Path, named: Sequence[Submission], unnamed: Sequence[Path]) -> bool:
+        """Return whether a folder is one student's Git repository, rather than a class's folder under Git."""
+        authors = filter(self._may_have_work, named)
+        has_authors = any(author.platform or _is_named_like_a_student(author) for author in authors)
+        return bool(unnamed) and not has_authors and (folder / ".git").exists()
+
+    def _has_repeats(self, submissions: Sequence[Submission]) -> bool:
+        """Return whether there is work for one lesson several times, as with different students' email attachments."""
+        names = [one.student for one in submissions if self._may_have_work(one)]
+        names = [name for name in names if not JUPYTER_COPY.search(name) and name not in self.modules]
+        return len({"".join(LESSON_NAME.findall(name)).lower() for name in names}) < len(names)
 
 
 def _make_submission(path: Path, label: Label, paths: list[Path]) -> Submission:
@@ -202,19 +228,6 @@ def _make_submission(path: Path, label: Label, paths: list[Path]) -> Submission:
 def _is_hidden(path: Path) -> bool:
     """Return whether a path is a tool's settings or backups, such as .gitignore or .ipynb_checkpoints."""
     return path.name.startswith(".") and not NOTEBOOK_OR_ARCHIVE.search(path.name)
-
-
-def _is_repository(folder: Path, named: Sequence[Submission], unnamed: Sequence[Path]) -> bool:
-    """Return whether a folder is one student's Git repository, rather than a class's folder under version control."""
-    authors = [submission for submission in named if submission.may_have_notebook()]
-    has_authors = any(author.platform or _is_named_like_a_student(author) for author in authors)
-    return bool(unnamed) and not has_authors and (folder / ".git").exists()
-
-
-def _has_repeats(submissions: Sequence[Submission]) -> bool:
-    """Return whether there are several notebooks for one lesson, as with email attachments of different students."""
-    names = [one.student for one in submissions if one.may_have_notebook() and not JUPYTER_COPY.search(one.student)]
-    return len({"".join(LESSON_NAME.findall(name)).lower() for name in names}) < len(names)
 
 
 def _is_named_like_a_student(submission: Submission) -> bool:

@@ -6,7 +6,7 @@ from .columns import find_maximum_grade
 from .download import Download
 from .gradebook import Gradebook
 from .labels import CANVAS
-from .records import count_max_points, list_lessons, split_assignment
+from .records import count_max_points, describe_lessons, list_lessons, split_assignment
 from .results import ClassResults
 from .roster import Roster
 
@@ -25,7 +25,7 @@ def describe_matches(download: Download, book: Gradebook, roster: Roster | None)
             if match.record.name != match.student.name or match.evidence == "decision":
                 yield f"  {match.record.student} is {match.student}, by {match.evidence}"
     if download.is_other_lesson:
-        yield "Warning: most notebooks in this download belong to a lesson that --lesson does not select."
+        yield "Warning: most submissions in this download are for work that --lesson does not select."
     new = [match.record.student for match in matches if match.evidence == "new"]
     if enrollment.enrolled:
         yield from _list("  Not on the roster", new)
@@ -75,7 +75,7 @@ def describe_weekly_files(download: Download, book: Gradebook) -> Iterator[str]:
     for lesson in sorted(list_lessons(match.record for match in download.matches if match.student is not None)):
         patterns = (f"canvas/{lesson}.*", f"moodle/*{lesson}*.csv", f"feedback-{lesson}")
         if files := [str(file) for pattern in patterns for file in sorted(book.folder.glob(pattern))]:
-            yield f"For lesson {lesson} alone: {', '.join(files)}"
+            yield f"For {describe_lessons([lesson])} alone: {', '.join(files)}"
 
 
 def describe_open_items(download: Download, book: Gradebook, results: ClassResults) -> Iterator[str]:
@@ -98,7 +98,7 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
             if (lesson, record.identity) not in zipped
         }
         fix = "Paste their feedback as a comment."
-        yield from _list("Not in the zip, for lack of a notebook on Canvas", sorted(omitted), fix)
+        yield from _list("Not in the zip, for lack of a suitable file on Canvas", sorted(omitted), fix)
 
     current = {match.record.key for match in download.matches}
     pending = [record for record in results.submissions if record.is_pending and not record.open_lessons]
@@ -112,7 +112,7 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
         "The remarks above and in grades.xlsx name the causes. Remove them and rerun the command, "
         "or accept the points as they stand with --confirm STUDENT or --confirm all."
     )
-    open_grades = [f"{record.student} in lesson {lesson}" for record in owned for lesson in record.open_lessons]
+    open_grades = [f"{own.student} in {describe_lessons([lesson])}" for own in owned for lesson in own.open_lessons]
     yield from _list("Open, because the grader's conditions may have cost a point", sorted(open_grades), fix)
     unmatched = [match.record.student for match in download.matches if match.reason]
     fix = (
@@ -137,7 +137,7 @@ def describe_wrong_maximum(
     maximum = find_maximum_grade([entry.row for entry in roster.entries if entry.participant])
     if points and maximum not in (None, points):
         yield (
-            f"Warning: the worksheet's maximum grade is {maximum:g}, but lesson {' plus '.join(lessons)} is worth "
+            f"Warning: the worksheet's maximum grade is {maximum:g}, but {describe_lessons(lessons, 'plus')} is worth "
             f"{points} points. Moodle does not scale uploaded grades, and ignores those above its maximum. "
             f"If the assignment covers exactly this work, set its 'Maximum grade' to {points} before you upload. "
             "If it covers other lessons, rerun the command with --lesson and --again."

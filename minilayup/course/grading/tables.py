@@ -56,8 +56,9 @@ def tabulate_exercises(records: Iterable[StudentRecord]) -> Rows:
 
 def tabulate_canvas(records: Iterable[StudentRecord], lesson: str, edition: int) -> Rows:
     """Build the table for Canvas's grade import of one lesson, for which every record has points."""
+    title = f"{lesson} {LESSONS[lesson]}" if lesson in LESSONS else lesson
     rows: Rows = [
-        ["Student", "ID", "Section", f"minilayup {lesson} {LESSONS[lesson]}"],
+        ["Student", "ID", "Section", f"minilayup {title}"],
         ["Points Possible", "", "", count_max_points({lesson: edition})],
     ]
     return rows + [[record.name, record.number, "", record.best[lesson].points] for record in records]

@@ -119,7 +119,7 @@ class Course:
         return [(row["name"], row["points"]) for row in self.read("points.csv")]
 
     def canvas(self, lesson="04"):
-        column = f"minilayup {lesson} {LESSONS[lesson]}"
+        column = f"minilayup {lesson} {LESSONS.get(lesson, '')}".strip()
         return {row["ID"]: row[column] for row in self.read(f"canvas/{lesson}.csv") if row["ID"]}
 
     def read_term_import(self):

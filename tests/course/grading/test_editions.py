@@ -49,7 +49,7 @@ def test_only_new_handouts_have_the_main_exercise(lesson):
 
 
 def write_class(folder, editions):
-    """Write the reports of a class with full marks in lesson 04, and return the rows of points.csv and Canvas's file."""
+    """Write the reports of a class with full marks in lesson 04, and return the rows of points.csv and 04.csv."""
     book = Gradebook(folder)
     for number, edition in enumerate(editions):
         verdicts = {id: Verdict(True, "correct", "correct") for id in EXERCISES[edition]}
