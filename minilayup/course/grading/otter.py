@@ -6,9 +6,10 @@ from pathlib import Path
 
 from ..lesson import LESSONS, Numbers
 from ..origin import Origin
-from .handout import EXPERIMENT, PROJECT, Files, write_new_files
+from .handout import EXPERIMENT, Files, write_new_files
 from .instructions import CPU_TORCH_INDEX
 from .parameters import select_parameters
+from .project import PROJECT
 from .records import list_graded_exercises
 
 ENVIRONMENT = "dependencies:\n  - python=3.15\n"  # Otter would build its image with an older Python.
