@@ -52,6 +52,7 @@ def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, lesso
         ("dbb8de83", "04", ["3", "1", "0"]),
         ("0da75827", "04", ["3", "1", "0"]),
         ("918a19af", "04", ["3", "1", "0"]),
+        ("19068652", "04", ["3", "1", "0"]),
     ],
 )
 def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):
