@@ -285,8 +285,10 @@ def _interrupt_on_termination() -> Iterator[None]:
     # nohup ignores SIGHUP, and Windows has none.
     numbers = [number for number in signal.Signals if number.name in ("SIGHUP", "SIGTERM")]
     handled = [number for number in numbers if signal.getsignal(number) == signal.SIG_DFL]
+    received = []
 
-    def on_signal(*arguments: object) -> None:
+    def on_signal(received_number: int, frame: object) -> None:
+        received.append(received_number)
         for number in handled:  # The terminal and the shell each send one, and the second must not stop the cleanup.
             signal.signal(number, signal.SIG_IGN)
         raise KeyboardInterrupt
@@ -295,6 +297,10 @@ def _interrupt_on_termination() -> Iterator[None]:
         signal.signal(number, on_signal)
     try:
         yield
+    except KeyboardInterrupt:
+        if received:
+            raise typer.Exit(128 + received[0]) from None
+        raise
     finally:
         for number in handled:
             signal.signal(number, signal.SIG_DFL)

@@ -4,10 +4,9 @@ They come from ``--numbers``, or else they are inferred from the first notebooks
 are derived from the key in every run, because the key is never stored.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from ...errors import ArgumentError
-from ..lesson import LESSONS
 from .conditions import PASS_NUMBERS
 from .enrollment import Enrollment
 from .notebook import Notebook
@@ -18,7 +17,6 @@ from .settings import Settings
 
 def settle_parameters(
     notebooks: Sequence[Notebook],
-    lessons: Collection[str],
     settings: Settings,
     enrollment: Enrollment,
     read_graded: Callable[[str], Iterable[Notebook]],
@@ -27,7 +25,6 @@ def settle_parameters(
 
     Args:
         notebooks: The notebooks to grade.
-        lessons: The lessons of the download.
         settings: The options of the run.
         enrollment: The class.
         read_graded: Returns the notebooks that earlier runs have graded for a lesson.
@@ -43,16 +40,17 @@ def settle_parameters(
             f"{individual[0]!r} is an individual handout, so nothing was graded. Pass the key of its export with --key "
             "or MINILAYUP_KEY, and no --numbers. If it is from another course, remove it from the download."
         )
+    lessons = sorted({notebook.lesson for notebook in notebooks})
     if not settings.parameter_option:
-        for lesson in sorted({notebook.lesson for notebook in notebooks} - enrollment.parameters.keys()):
-            _infer(lesson, [notebook for notebook in notebooks if notebook.lesson == lesson], enrollment, read_graded)
+        for lesson in lessons:
+            if lesson not in enrollment.parameters:
+                _infer(lesson, [each for each in notebooks if each.lesson == lesson], enrollment, read_graded)
         return []
 
-    enforced = [lesson for lesson in LESSONS if lesson in lessons]
-    enrollment.enforced_lessons = sorted({*enrollment.enforced_lessons, *enforced})
+    enrollment.enforced_lessons = sorted({*enrollment.enforced_lessons, *lessons})
     enrollment.parameter_options = sorted({*enrollment.parameter_options, settings.parameter_option})
     changed = []
-    for lesson in enforced:
+    for lesson in lessons:
         earlier = enrollment.parameters.pop(lesson, None)
         if settings.numbers is not None:
             current = enrollment.parameters[lesson] = select_parameters(settings.numbers, lesson)

@@ -118,7 +118,7 @@ def match_download(
             _check_handouts(matches, selected, settings.key, resolutions)
         notebooks = [notebook for match, own in zip(matches, selected) if match.student for notebook in own]
         read_graded = partial(_preview_graded, book, is_known, excluded)
-        changed = settle_parameters(notebooks, list_lessons(records), settings, enrollment, read_graded)
+        changed = settle_parameters(notebooks, settings, enrollment, read_graded)
         for match in matches:
             _question_unlisted(match, resolutions)
             # It has nothing to grade, but gets feedback. Canvas would return that under another week's file name.

@@ -32,7 +32,7 @@ PAGE = "class.html"
 MOODLE_IMPORT = "moodle.csv"  # For the assignment that was graded last.
 # The canvas.csv of earlier releases. Canvas's own export has sections, and an ID after each assignment's name.
 TERM_IMPORT = re.compile(
-    rb"Student,ID,Section(,minilayup \d\d \w+)*\r?\nPoints Possible,,(,\d+)*\r?\n(.+,\d+,(,\d*)*\r?\n)*"
+    rb"Student,ID,Section(,minilayup \d\d \w+)*\r?\nPoints Possible,,(,\d+)*\r?\n(.+,\d+,(,\d*)*\r?\n)*+"
 )
 
 

@@ -10,6 +10,7 @@ from threading import Event
 from ...experiments.parallel import iter_completed
 from ...host.limits import count_usable_cores, read_available_memory
 from ..lesson import LESSONS, Numbers
+from .checker import Checker
 from .class_parameters import list_disagreements
 from .confinement import check_confinement
 from .contents import open_submission, open_working_folder
@@ -58,9 +59,9 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
             check_confinement(workspace.prefix, workspace.environment)
 
     num_threads = max(1, min(len(jobs), settings.jobs or _count_default_jobs()))
-    grader = _Grader(settings, download.enrollment, num_threads)
     records = []
-    with ThreadPoolExecutor(num_threads) as pool:
+    with Checker() as checker, ThreadPoolExecutor(num_threads) as pool:
+        grader = _Grader(settings, download.enrollment, checker, num_threads)
         try:
             futures = [pool.submit(grader.grade, job) for job in jobs]
             for future in iter_completed(futures):
@@ -186,14 +187,16 @@ class _Grader:
     Attributes:
         settings: The options.
         enrollment: The class.
+        checker: The checker of the answers that are plain data.
         stop: An event that cancels grading.
         project_judge: The judge of the project's packages.
         setup_failures: The latest consecutive failures of each lesson's setup.
     """
 
-    def __init__(self, settings: Settings, enrollment: Enrollment, num_threads: int) -> None:
+    def __init__(self, settings: Settings, enrollment: Enrollment, checker: Checker, num_threads: int) -> None:
         self.settings = settings
         self.enrollment = enrollment
+        self.checker = checker
         self.stop = Event()
         self.project_judge = ProjectJudge(settings.limits, num_threads, self.stop)
         self.setup_failures: defaultdict[str, list[str]] = defaultdict(list)
@@ -243,6 +246,7 @@ class _Grader:
                         numbers=numbers,
                         stop=self.stop,
                         ids=notebook.ids,
+                        checker=self.checker,
                     )
                 except SetupFailed as error:
                     self.setup_failures[notebook.lesson].append(str(error))
@@ -257,6 +261,8 @@ class _Grader:
 
     def _list_parameters(self, job: _Job, notebook: Notebook) -> Sequence[Numbers]:
         """Return the exercise parameters to try, of which the best result counts."""
+        if self.settings.numbers is not None:
+            return [select_parameters(self.settings.numbers, notebook.lesson)]
         if not self.settings.key:
             return [self.enrollment.parameters.get(notebook.lesson, {})]
 

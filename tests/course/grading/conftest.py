@@ -1,5 +1,7 @@
 """A fixture that runs the real grading command, with the kernel replaced by a fast stand-in."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from tests.course.grading.harness import Course, judge_without_kernel
@@ -10,6 +12,7 @@ def course(tmp_path, monkeypatch):
     monkeypatch.delenv("MINILAYUP_KEY", raising=False)
     monkeypatch.setattr("minilayup.course.grading.runner.judge", judge_without_kernel)
     monkeypatch.setattr("minilayup.course.grading.runner.check_confinement", lambda *arguments: None)
+    monkeypatch.setattr("minilayup.course.grading.runner.Checker", nullcontext)
     # Drawing the charts would take most of a test's time. test_reports.py covers them.
     monkeypatch.setattr("minilayup.course.grading.report.render_page", lambda records, lessons: "")
     return Course(tmp_path)

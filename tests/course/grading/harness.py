@@ -40,7 +40,7 @@ def solve(points, lesson="04", handout=None, has_setup=True, comment=""):
     return make_notebook(*cells, metadata=handout["metadata"])
 
 
-def judge_without_kernel(lesson, cells, source_folder=None, limits=None, numbers=None, stop=None, ids=()):
+def judge_without_kernel(lesson, cells, source_folder=None, limits=None, numbers=None, **options):
     points, parameters = json.loads(cells[-1].partition("=")[2].partition("#")[0])
     is_mismatch = numbers is not None and (parameters or {}) != numbers
     verdicts = {f"{lesson}.{k}": Verdict(points >= k and not is_mismatch, "right", "an answer") for k in (1, 2)}

@@ -72,6 +72,6 @@ def test_signal_cleans_up_as_ctrl_c_does(tmp_path, number):
             while grader.poll() is None and not list(Path(temporary).glob("*/work/started")):
                 time.sleep(0.05)
             grader.send_signal(number)
-        assert (grader.returncode, os.listdir(temporary)) == (130, [])
+        assert (grader.returncode, os.listdir(temporary)) == (128 + number, [])
     assert not list(iter_processes(f"{grader.pid}-"))
     assert (course.out / "points.csv").exists()

@@ -178,7 +178,7 @@ def test_raised_limit_settles_an_open_grade(course, attempts):
 @pytest.mark.parametrize("student", ["Anna Berg", "101", "berganna_101", "aberg"])
 def test_confirmed_grade_is_final_and_does_not_run_again(course, attempts, student):
     assert "Confirmed: berganna_101, lesson 04" in course.grade("in", "--confirm", student, exit_code=1)
-    assert (course.canvas(), len(attempts)) == ({"101": "1", "102": ""}, 3)
+    assert (course.canvas(), len(attempts)) == ({"101": "1"}, 3)
     course.grade("in", "--confirm", student, "--confirm", "all")
     assert "0 graded" in course.grade("in")
     assert (course.canvas(), len(attempts)) == ({"101": "1", "102": "1"}, 3)
