@@ -20,7 +20,10 @@ from .writing import explain_write_errors, write_file
 PACKAGE = Path(__file__).resolve().parents[1]
 DEFAULT_FOLDER = Path("minilayup-lessons")  # Where students work. Git ignores it.
 REFERENCE = "reference"  # The subfolder of a student's folder with the manual pages and source files that are linked.
-RELATIVE_LINK = re.compile(r"\[([^\[\]]*)\]\(([\w./-]+)(#[^)\s]*)?\)")
+# The target of a Markdown link, with its label, or that of an HTML attribute.
+RELATIVE_LINK = re.compile(
+    r'(?:\[(?P<label>[^\[\]]*)\]\(|\b(?:href|src|srcset)=")(?P<target>[\w./-]+)(?:#[^)"\s]*)?(?(label)\)|")'
+)
 COPIED_SUFFIXES = (".ipynb", ".md", ".svg", ".png", ".py", ".ini")
 SKIPPED_FOLDERS = {"solutions", ".ipynb_checkpoints", "site-packages", DEFAULT_FOLDER.name}
 RECORD = ".versions.json"  # In a student's folder: which version of each file was copied.
@@ -91,6 +94,7 @@ def lesson_folder(chosen: Path | None = None, on_note: Callable[[str], object] =
 
     edited = _select_uncommitted(paths)
     with explain_write_errors(folder):
+        _protect_from_git_clean(folder)
         for path in paths:  # The list grows by the files that these link to.
             if locate(path).is_file():
                 content = _redirect_links(path, locate(path).read_bytes(), paths)
@@ -111,6 +115,20 @@ def _find_folder() -> Path:
         if place == PACKAGE.parent or (place / DEFAULT_FOLDER).is_dir():
             return place / DEFAULT_FOLDER
     return DEFAULT_FOLDER
+
+
+def _protect_from_git_clean(folder: Path) -> None:
+    """Make a folder inside a clone of minilayup an empty Git repository, which ``git clean -xdf`` skips.
+
+    Elsewhere, that would keep students from adding the folder to a repository of their own.
+    """
+    repository = folder / ".git"
+    is_in_clone = any((place / ".git").exists() and (place / "minilayup").is_dir() for place in folder.parents)
+    if is_in_clone and not repository.exists():
+        # This is all that gitrepository-layout(5) requires. `git init` may be missing in a container whose host has it.
+        for name in ("objects", "refs"):
+            (repository / name).mkdir(parents=True)
+        write_file(repository / "HEAD", b"ref: refs/heads/main\n")
 
 
 def _select_uncommitted(paths: list[str]) -> set[str]:
@@ -186,23 +204,29 @@ def _redirect_links(path: str, content: bytes, paths: list[str]) -> bytes:
 def _redirect_markdown(path: str, text: str, paths: list[str]) -> str:
     """Point the links in the file ``path`` at the copies of their targets, which are added to ``paths``."""
     # Code can look like a link. The parser reports no positions, so each candidate gets its position as its target.
-    html = MarkdownIt().render(RELATIVE_LINK.sub(lambda link: f"[{link[1]}](position:{link.start()})", text))
-    positions = set(re.findall(r'="position:(\d+)"', html))
+    html = MarkdownIt().render(RELATIVE_LINK.sub(lambda link: _retarget(link, f"position:{link.start()}"), text))
+    positions = set(re.findall(r'="position:(\d+)', html))
     is_reference = not path.startswith("notebooks/")
 
     def redirect(link: re.Match[str]) -> str:
-        target = posixpath.normpath(posixpath.join(posixpath.dirname(path), link[2]))
+        target = posixpath.normpath(posixpath.join(posixpath.dirname(path), link["target"]))
         if str(link.start()) not in positions:
             return link[0]
         if target.startswith(("..", "/")) or "solutions/" in target or not os.path.isfile(locate(target)):
-            return link[1] if is_reference else link[0]  # Only the reference pages cannot have a student's text.
+            # Only the reference pages cannot have a student's text.
+            return (link["label"] or "") if is_reference else link[0]
         if target not in paths:
             paths.append(target)
         relative = posixpath.relpath(_place(target), posixpath.dirname(_place(path)) or ".")
-        return f"[{link[1]}]({relative}{link[3] or ''})"
+        return _retarget(link, relative)
 
     redirected = RELATIVE_LINK.sub(redirect, text)
     return _add_anchors(redirected) if is_reference else redirected
+
+
+def _retarget(link: re.Match[str], target: str) -> str:
+    """Return a match of `RELATIVE_LINK` with another target."""
+    return link.string[link.start() : link.start("target")] + target + link.string[link.end("target") : link.end()]
 
 
 def _add_anchors(page: str) -> str:

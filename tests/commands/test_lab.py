@@ -20,7 +20,7 @@ from minilayup.course import open as open_lesson
 ROOT = Path(__file__).parents[2]
 LESSONS = ROOT / "notebooks"
 # The project's race creates race.png, and the manual quotes the code `replicas[i](x)`.
-LINK = re.compile(r"\]\((?!https?:|#|race\.png|x\)`)([^)#\s]+)")
+LINK = re.compile(r'(?:\]\(|(?:href|src|srcset)=")(?!https?:|#|race\.png|x\)`)([^)"#\s]+)')
 
 
 def list_packaged_files(folder: Path) -> list[Path]:
@@ -282,6 +282,37 @@ def test_edited_copy_of_the_library_is_updated_and_kept(course, capsys):
     assert "New release." in file.read_text("utf-8")
     assert other.read_text() == "my method"
     assert other.name in capsys.readouterr().out
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("case", ["default", "chosen", "earlier release", "without git"])
+def test_git_clean_spares_the_answers(course, monkeypatch, case):
+    with monkeypatch.context() as patch:
+        if case == "without git":
+            patch.setenv("PATH", "")
+        folder = bundled.lesson_folder(Path("week 1/mine") if case == "chosen" else None)
+    course.answer(folder)
+    if case == "earlier release":
+        shutil.rmtree(folder / ".git")
+        bundled.lesson_folder()
+    git(course.clone, "clean", "-xdf")
+    assert "90.625" in (folder / course.FIRST).read_text("utf-8")
+
+
+def test_lessons_can_be_added_to_a_repository_of_the_student(course, tmp_path):
+    git(tmp_path, "init", "homework")
+    bundled.lesson_folder(tmp_path / "homework/lessons")
+    assert f"lessons/{course.FIRST}" in git(tmp_path / "homework", "add", "--verbose", ".")
+
+
+def test_links_in_html_lead_to_the_copies(course):
+    page = '<a href="{}#top"><img src="logo.png" {}></a> `<img src="code.png">`'
+    (course.clone / "guide.md").write_text(page.format(f"notebooks/{course.FIRST}", 'srcset="missing.png"'))
+    (course.clone / "logo.png").write_bytes(b"")
+    (course.tracked / "notes.md").write_text("[a](../guide.md)")
+    bundled.lesson_folder()
+    assert course.read("reference/guide.md") == page.format(f"../{course.FIRST}", "")
+    assert (course.own / "reference/logo.png").exists()
 
 
 def test_authors_open_the_notebooks_themselves(course):
