@@ -168,6 +168,8 @@ def site(
         origin = Origin(home, ref=ref, wheel=wheel)
         pages = build(folder, notebooks, home=origin, begins=on_run if run else None)
     typer.echo(f"Wrote {len(pages)} pages. Open {pages[0]} in a browser.")
+    if not origin.website:
+        typer.echo("Links to the manual and the source became plain text. To keep them, pass --home.")
     if not origin.location:
         typer.echo("To offer the notebooks for download, pass --home or --wheel, from which they install minilayup.")
 

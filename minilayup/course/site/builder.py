@@ -34,6 +34,7 @@ from .templates import GENERATOR_TAG, GLOSSARY_PAGE, LessonPage, render_figure, 
 FOLDER = Path(__file__).parent
 GLOSSARY = "docs/glossary.md"
 SYSTEM_PREFIXES = (".", "Thumbs.db", "desktop.ini")  # Of files that Git and file managers leave in an "empty" folder.
+ASSET_RECORD = "<!-- A rebuild replaces these files: {} -->\n"  # Unlike pages, they cannot carry a mark of their own.
 CHECK_CALL = re.compile(r"\s*check\(")
 # Captures a lesson's duration without the hardware requirements that follow it.
 DURATION = re.compile(r"<p>([^<]{0,9}\d+ minutes[^;<]*)[^<]*</p>")
@@ -96,7 +97,7 @@ def build(
     files = sorted(notebooks.glob("*.ipynb"))
     if not files:
         raise ArgumentError(f"{str(notebooks)!r} contains no notebooks. Choose a folder with .ipynb files.")
-    previous_files = _find_previous_pages(folder) | find_previous_downloads(folder)
+    previous_files = _find_previous_pages(folder) | _find_previous_assets(folder) | find_previous_downloads(folder)
     for copy in (folder / file.name for file in files):
         if origin.location and copy.exists() and copy not in previous_files:
             raise ArgumentError(f"{copy} is not from a previous site and would be replaced. Move it elsewhere.")
@@ -120,16 +121,21 @@ def build(
     if has_glossary:
         pages[GLOSSARY_PAGE] = _render_glossary(files[0], origin)
 
+    pages["index.html"] += ASSET_RECORD.format(" ".join(map(quote, sorted([*assets, *origin.files]))))
     contents = {name: text.encode() for name, text in pages.items()}
     if origin.location:
         contents |= prepare_downloads(files, origin)
 
     with explain_write_errors(folder):
         contents |= {name: file.read_bytes() for name, file in assets.items()}
-        for name, content in contents.items():
-            write_file(folder / name, content)
+        # Delete first, because an old and a new name may be the same file if they differ only in case.
         for obsolete in previous_files - {folder / name for name in contents}:
             obsolete.unlink()
+            for parent in obsolete.relative_to(folder).parents[:-1]:
+                if not any((folder / parent).iterdir()):
+                    (folder / parent).rmdir()
+        for name, content in contents.items():
+            write_file(folder / name, content)
     return [folder / name for name in pages]
 
 
@@ -157,6 +163,14 @@ def _find_previous_pages(folder: Path) -> set[Path]:
     if not is_empty and folder / "index.html" not in pages:
         raise ArgumentError(f"folder={str(folder)!r} is not empty and is not a previous site. Choose another folder.")
     return pages
+
+
+def _find_previous_assets(folder: Path) -> set[Path]:
+    """Return the images and other files that an earlier build copied into the folder, and recorded in its index."""
+    index = folder / "index.html"
+    record = re.search(ASSET_RECORD.format("(.*)"), index.read_text("utf-8", "replace")) if index.is_file() else None
+    names = set(map(unquote, record[1].split())) if record else set()
+    return {path for path in folder.rglob("*") if path.relative_to(folder).as_posix() in names}
 
 
 def _read_questions(readme: Path) -> dict[str, str]:

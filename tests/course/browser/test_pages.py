@@ -156,7 +156,13 @@ def find_layout_faults(page: Any) -> list[str]:
         if box["x"] + box["width"] > width:
             faults.append("A figure is wider than the window.")
         faults += [f"Clipped label: {label}" for label in plot.evaluate(CLIPPED_LABELS)]
-    return faults
+    return faults + [f"Shrunken image: {alt}" for alt in page.evaluate(SHRUNKEN_IMAGES)]
+
+
+# Plots are drawn for a column of about 800 pixels.
+SHRUNKEN_IMAGES = """() => [...document.images].filter(
+  image => image.width < 0.75 * Math.min(800, image.getAttribute('width') ?? image.naturalWidth)
+).map(image => image.alt)"""
 
 
 MOVE_CONTROLS = """(figure, end) => {

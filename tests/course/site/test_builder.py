@@ -8,8 +8,10 @@ from pathlib import Path
 from urllib.parse import unquote
 
 import pytest
+from typer.testing import CliRunner
 
 from minilayup import ArgumentError
+from minilayup.cli import app
 from minilayup.course.bundled import lesson_folder, shipped_notebooks
 from minilayup.course.site import build
 
@@ -245,6 +247,29 @@ def test_rebuild_replaces_only_generated_pages(lessons: Path, tmp_path: Path) ->
         build(site, tmp_path)
 
 
+def test_rebuild_deletes_the_assets_that_no_page_needs(lessons: Path, tmp_path: Path) -> None:
+    def list_files(site: Path) -> set[Path]:
+        return {path.relative_to(site) for path in site.rglob("*")}
+
+    site = tmp_path / "site"
+    extra = write_notebook(lessons, "02_extra.ipynb", "# Extra\n\n$x$ ![A plot](<figures/a plot.svg>)")
+    (lessons / "figures" / "a plot.svg").write_text("<svg/>")
+    build(site, lessons)
+    assert (site / "figures" / "a plot.svg").exists()
+    (site / "figures" / "mine.svg").write_text("<svg/>")
+    extra.unlink()
+    build(site, lessons)
+    build(tmp_path / "fresh", lessons)
+    assert list_files(site) == list_files(tmp_path / "fresh") | {Path("figures"), Path("figures/mine.svg")}
+
+
+@pytest.mark.parametrize("options", [[], ["--home", "https://example.org/lu"]])
+def test_build_says_if_links_become_plain_text(lessons: Path, tmp_path: Path, options: list[str]) -> None:
+    result = CliRunner().invoke(app, ["course", "site", str(tmp_path / "site"), "--notebooks", str(lessons), *options])
+    assert result.exit_code == 0
+    assert ("became plain text" in result.stdout) == (not options)
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("content", "message"),
@@ -295,13 +320,15 @@ def test_course_site_is_small_self_contained_and_free_of_solutions(tmp_path: Pat
 
 
 def test_linked_glossary_becomes_a_page(tmp_path: Path) -> None:
-    write_notebook(tmp_path / "in", "00_first.ipynb", "# First\n\nSee the [glossary](../docs/glossary.md).")
+    write_notebook(tmp_path / "in", "00_start_here.ipynb", "# First\n\nSee the [glossary](../docs/glossary.md).")
     build(tmp_path / "site", tmp_path / "in")
-    assert 'href="glossary.html"' in (tmp_path / "site" / "00_first.html").read_text("utf-8")
+    assert 'href="glossary.html"' in (tmp_path / "site" / "00_start_here.html").read_text("utf-8")
     assert 'href="glossary.html"' in (tmp_path / "site" / "index.html").read_text("utf-8")
     glossary = (tmp_path / "site" / "glossary.html").read_text("utf-8")
     assert "<td>Straggler</td>" in glossary
     assert '<a href="index.html">notebook</a>' in glossary
+    assert '<td><a href="00_start_here.html">00</a></td>' in glossary
+    assert not re.search(r"<td>\d\d</td>", glossary)
 
 
 def test_stored_outputs_are_shown_without_a_run(tmp_path: Path) -> None:
