@@ -88,6 +88,8 @@ def _check_reproducible(answer: Callable[[], Result]) -> str:
     The answer is a function without arguments that returns a `Result`. It passes if it trains with the requested
     settings and two calls end with bitwise identical weights.
     """
+    if isinstance(answer, Result):  # Its repr lists every setting.
+        raise Problem("the result of a run, which is not a function", "Submit the function itself, without ().")
     require_function(answer)
 
     # With fixed clocks and random generators, a seed that is drawn from them gets the same verdict every time.

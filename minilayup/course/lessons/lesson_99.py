@@ -120,8 +120,12 @@ def _test_claim(claim: Claim, predicted: str) -> str:
 
     speedup = geometric_mean(filter(None, practice))
     yours += f" The practice runs give {format_near(speedup, claim.times, 2)}."
-    if predicted not in outcomes or (speedup >= claim.times) != (predicted == "holds"):
-        hint = f"The verdict for {claim.condition!r} is the opposite of yours. Compare the stored speedups again."
+    is_contradicted = (speedup >= claim.times) != (predicted == "holds")
+    if predicted not in outcomes or is_contradicted:
+        hint = (
+            f"For {claim.condition!r}, {'the practice runs' if is_contradicted else 'your own runs'} show the opposite "
+            "of what you predicted. Compare the stored speedups with your threshold again."
+        )
         raise Problem(yours, hint)
     return yours
 

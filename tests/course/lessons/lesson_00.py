@@ -31,7 +31,7 @@ MUTANTS = {
             lambda: lu.train(task, lu.Hogwild(3), slow={0: 4.0, 1: 4.0, 2: 1.0}, engine="virtual", **settings),
             "only straggler",
         ),
-        "the result of the call": (lu.train(task, lu.Hogwild(3), engine="virtual", **settings), "not a function"),
+        "the result of the call": (lu.train(task, lu.Hogwild(3), engine="virtual", **settings), "result of a run"),
         "a synchronous method": (
             lambda: lu.train(task, lu.SyncSGD(3), slow={0: 4.0}, engine="virtual", **settings),
             "SyncSGD",

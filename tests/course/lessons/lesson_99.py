@@ -43,7 +43,7 @@ MUTANTS = {
         "the seeds of the lesson's plot": (both(seeds=range(73_162, 73_165)), "[73162, 73163] for 'IID, equal'"),
         "the threshold moves along": (both(other=replace(NO_STRAGGLER, times=4)), "another claim"),
         "the same condition twice": (both(other=WITH_STRAGGLER), "two different conditions"),
-        "swapped conditions": (both(NO_STRAGGLER, WITH_STRAGGLER), "the opposite"),
+        "swapped conditions": (both(NO_STRAGGLER, WITH_STRAGGLER), "the practice runs show the opposite"),
         "the threshold is what was measured": (both(times=8.2), "contains the threshold"),
         "words": ({"reached": "LayUp is faster", "not reached": "never"}, "must be claims"),
     },
