@@ -133,9 +133,12 @@ function cell([lane, kind, batch, version, begins, ends], from, to, x, y) {
 
   const pale = isThin ? { "fill-opacity": 0.4 } : { "fill-opacity": 0.25, stroke: color, "stroke-width": 1.5 };
   const fill = kind === "f" ? "currentColor" : textColorOn(color);
-  const label = text(first + full / 2, top + 16, batch + 1, { anchor: "middle", size: 13, weight: 600, fill });
+  // Two digits are condensed to fit a cell that has room for only one.
+  const fit = batch >= 9 && full <= 20 ? { textLength: (full - 3).toFixed(1), lengthAdjust: "spacingAndGlyphs" } : {};
+  const font = { "text-anchor": "middle", "font-size": 13, "font-weight": 600, fill };
+  const label = tag("text", { x: first + full / 2, y: top + 16, ...font, ...fit }, batch + 1);
   return tag("rect", { ...place, y: top + 2, height: LANE - 4, rx: isThin ? 0 : 2, fill: color, ...(kind === "f" ? pale : {}) })
-    + (full > (batch < 9 ? 11 : 20) ? label : "");
+    + (full > 11 ? label : "");
 }
 
 /** Draw the lanes and the time axis between the times `from` and `to`. */

@@ -61,6 +61,15 @@ def test_each_method_obeys_exactly_the_closed_locks():
         assert detect_locks(SCHEDULES[name]) == expected, name
 
 
+@pytest.mark.sampled
+@pytest.mark.node
+@pytest.mark.parametrize("narrow", ["true", "false"])
+def test_batches_with_two_digits_are_numbered(narrow):
+    settings = "{...livingModule.openingOf(figure), forward: 'open'}"
+    view = f"{{settings: {settings}, data, told: true, narrow: {narrow}}}"
+    assert ">10</text>" in node.node("locks", f"figure.draw({{...figure.start({settings}, data), time: 9}}, {view})")
+
+
 @pytest.mark.node
 def test_backpropagation_on_four_cores_has_no_speedup():
     assert node.node("locks", "figure.bet.outcome(figure.bet.at, data)") == 1
