@@ -1,25 +1,40 @@
 """The script and the styles that make the widgets of a `TrainingLab` accessible."""
 
+import html
+import json
+from collections.abc import Iterable
+from typing import Any
+
 from .browser import to_function_body
 
 # This script runs whenever the page changes and adds what ipywidgets and JupyterLab lack:
 # - A slider gets its label, or that of its text box, as its accessible name.
 # - A control keeps the arrow keys, which JupyterLab would use to change cells.
 # - A click disables the button at once, because the kernel would queue further clicks. The kernel enables it again.
-#   A disabled button loses the focus, which the notebook's shortcuts need, so the figure takes it.
+# - A selection slider's readout can be edited, but ipywidgets ignores the text. Here, it selects the option with that
+#   label or the nearest number, and then shows the selected option, as the readouts of other sliders do.
 # - The description becomes an ARIA live region. The element must outlive its text, or screen readers stay silent.
 # Every figure brings its own copy, because the reader may clear any other cell's output.
 PAGE_SCRIPT = f"(() => {{{to_function_body('shortcuts')}}})().shareKeys();"
 PAGE_SCRIPT += """
-if (!window.minilayupNames) {
+if (!window.minilayupWidgets) {
   document.addEventListener('click', ({target}) => {
     const button = target.closest?.('.minilayup-figure .minilayup-run');
-    if (!button) return;
-    const figure = button.closest('.minilayup-figure');
-    figure.tabIndex = -1;
-    figure.focus({preventScroll: true});
-    button.disabled = true;
+    if (button) button.disabled = true;
   });
+  const select = event => {
+    const control = event.target.closest?.('.widget-readout')?.closest('.minilayup-slider');
+    const listed = control?.closest('.minilayup-figure').querySelector('[data-labels]').dataset.labels;
+    const labels = listed && JSON.parse(listed)[[...control.parentElement.children].indexOf(control)];
+    if (!labels) return;
+    event.preventDefault();
+    const text = event.target.textContent.trim(), slider = control.querySelector('.noUi-target').noUiSlider;
+    const distances = labels.map(label => (label === text ? -1 : Math.abs(Number(text || NaN) - Number(label))));
+    const nearest = distances.indexOf(Math.min(...distances.filter(Number.isFinite)));
+    slider.set(nearest < 0 ? slider.get() : nearest);
+  };
+  document.addEventListener('focusout', select);
+  document.addEventListener('keydown', event => event.key === 'Enter' && select(event), {capture: true});
   const name = () => {
     document.querySelectorAll('.minilayup-slider').forEach(slider => {
       const label = slider.querySelector('label')?.textContent
@@ -34,8 +49,8 @@ if (!window.minilayupNames) {
     });
   };
   name();
-  window.minilayupNames = new MutationObserver(name);
-  window.minilayupNames.observe(document.body, {childList: true, subtree: true});
+  window.minilayupWidgets = new MutationObserver(name);
+  window.minilayupWidgets.observe(document.body, {childList: true, subtree: true});
 }
 """
 
@@ -50,4 +65,11 @@ NARROW_STYLE = """<style>
 .minilayup-figure .widget-inline-hbox > .slider-container { min-width: 6em; }
 .minilayup-figure .widget-html-content { overflow-wrap: anywhere; }
 .minilayup-figure img { max-width: 100%; }
+.minilayup-figure:focus { outline: none; }
 </style>"""
+
+
+def list_labels(controls: Iterable[Any]) -> str:
+    """Return hidden HTML that tells `PAGE_SCRIPT` the labels of each control's options, if it has any."""
+    labels = [control.get_state().get("_options_labels") for control in controls]
+    return f'<span hidden data-labels="{html.escape(json.dumps(labels))}"></span>'

@@ -25,6 +25,7 @@ const STYLE = `
 .minilayup-living button.main { background: ${BLUE}; border-color: ${BLUE}; color: #fff; font-weight: 600; }
 .minilayup-living button { cursor: pointer; }
 .minilayup-living :focus-visible { outline: 3px solid ${ORANGE}; outline-offset: 2px; }
+.minilayup-living:focus { outline: none; } /* It is not a control, and only holds the focus. */
 .minilayup-living svg { display: block; width: 100%; font-family: system-ui, sans-serif; }
 .minilayup-living.narrow svg { max-width: 460px; }
 .minilayup-living.narrow .top form[hidden] { display: none; } /* Stacked controls would leave a large gap. */
@@ -56,6 +57,7 @@ export function show(figure, root, { state = "", data = null } = {}) {
   let model, playing = false, seen = true, last = 0, frame = 0;
 
   root.classList.add("minilayup-living");
+  Object.assign(root, { tabIndex: -1, role: "group", ariaLabel: figure.title });
   root.innerHTML = `<style>${STYLE}</style><b>${escape(figure.title)}</b>
     <p class="question"></p><div class="top"><form class="bet">${figure.bet ? field({ name: "bet", ...figure.bet }) : ""}
       <button class="main" type="submit">Submit prediction</button></form>
@@ -182,7 +184,7 @@ export function show(figure, root, { state = "", data = null } = {}) {
     follow();
     draw();
   });
-  controls.addEventListener("submit", (event) => event.preventDefault());
+  root.addEventListener("submit", (event) => event.preventDefault());
   controls.addEventListener("input", ({ target }) =>
     change({ [target.name]: target.localName === "select" ? target.value : Number(target.value) }, figure.lively));
   play.addEventListener("click", () => {
@@ -231,7 +233,7 @@ export function show(figure, root, { state = "", data = null } = {}) {
     watchGestures(svg, ({ clientX, clientY }, on, phase) => {
       const corner = svg.getBoundingClientRect(), scale = getSize()[0] / corner.width;
       const place = { x: (clientX - corner.left) * scale, y: (clientY - corner.top) * scale, on, phase };
-      if (figure.key) board.focus({ preventScroll: true });
+      (figure.key ? board : root).focus({ preventScroll: true }); // A gesture does not move the focus by itself.
       respond(figure.touch(model, place, view), phase !== "move");
     });
   }

@@ -118,8 +118,11 @@ class TrainingLab:
         for control in self.controls.values():
             control.style.description_width = "9.5em"
             control.add_class("minilayup-slider")
+            if control.has_trait("continuous_update"):
+                control.continuous_update = True  # Otherwise, the kernel is not told how a typed value was rounded.
         controls = w.Box([*self.controls.values(), button], layout=jupyter.WRAP)
-        box = w.VBox([controls, status, self._plot, self._timeline, w.HTML(jupyter.NARROW_STYLE)])
+        hidden = w.HTML(jupyter.NARROW_STYLE + jupyter.list_labels(self.controls.values()))
+        box = w.VBox([controls, status, self._plot, self._timeline, hidden])
         box.add_class("minilayup-figure")
         saved = SavedDisplay(box, jupyter.PAGE_SCRIPT)
         on_click(button)

@@ -13,12 +13,14 @@ from tests.course.browser.scripts import (
     ANY_FIGURE,
     BROWSER_FIGURE,
     CLIPPED,
+    EDIT_FIRST_CELL,
     IDLE,
     NO_NAME,
     NOT_RUN,
     OPENED,
     OUTPUTS,
     RECORD_COMMANDS,
+    RECORDED_COMMANDS,
     RUN,
     TEXT_COLORS,
     TRACEBACKS,
@@ -131,19 +133,27 @@ class Notebook:
         self.page.set_viewport_size({"width": width, "height": height})
         if width < 700:
             self.page.evaluate("() => jupyterapp.shell.collapseLeft()")
-        self._wait_for_paint()
+        self.wait_for_paint()
 
-    def _wait_for_paint(self) -> None:
+    def wait_for_paint(self) -> None:
         """Wait until the browser has laid the page out and drawn it."""
         self.page.evaluate("() => new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
 
     def find_commands(self, control: Any, key: str) -> list[str]:
         """Press a key in a control, and return the commands that JupyterLab would execute, without executing them."""
         control.focus()
+        return self.press(key)
+
+    def press(self, key: str) -> list[str]:
+        """Press a key wherever the focus is, and return the commands as `find_commands` does."""
         self.page.evaluate(RECORD_COMMANDS)
         self.page.keyboard.press(key)
-        self._wait_for_paint()
-        return list(self.page.evaluate("() => (delete jupyterapp.commands.execute, minilayupTest.commands)"))
+        return list(self.page.evaluate(RECORDED_COMMANDS))
+
+    def edit_first_cell(self) -> None:
+        """Put the cursor into the first code cell that is not collapsed."""
+        self.page.evaluate(EDIT_FIRST_CELL)
+        self.page.wait_for_function("() => document.activeElement.matches('.cm-content')")
 
     def find_unexecuted_cells(self) -> list[str]:
         """Return a message for each code cell that was not executed."""
@@ -200,7 +210,7 @@ class Notebook:
         cdp = self.cdp
         # Chromium omits off-screen content that JupyterLab allows it to skip.
         element.evaluate("element => element.scrollIntoView({block: 'center'})")
-        self._wait_for_paint()
+        self.wait_for_paint()
         element.evaluate("element => { window.minilayupElement = element; }")
         object_id = cdp.send("Runtime.evaluate", {"expression": "minilayupElement"})["result"]["objectId"]
         if whole:
@@ -220,7 +230,7 @@ class Notebook:
         self.resize(size["width"], 4000)
         for k, figure in enumerate([*self.figures, *self.browser_figures], 1):
             figure.scroll_into_view_if_needed()
-            self._wait_for_paint()
+            self.wait_for_paint()
             figure.screenshot(path=folder / f"{stem}-figure{k}-{suffix}.png")
 
         scroll = (
@@ -231,7 +241,7 @@ class Notebook:
         offset = 0
         while whole:
             top, height, visible = self.page.evaluate(scroll, offset)
-            self._wait_for_paint()
+            self.wait_for_paint()
             k += 1
             self.page.screenshot(path=folder / f"{stem}-{suffix}-{k}.png")
             if offset + visible >= height - 1 or top < offset:

@@ -40,6 +40,20 @@ RECORD_COMMANDS = """() => {
   jupyterapp.commands.execute = async command => { minilayupTest.commands.push(command); };
 }"""
 
+# JupyterLab executes a key's command in a promise, which has settled by the next task.
+RECORDED_COMMANDS = """async () => {
+  await new Promise(done => setTimeout(done));
+  delete jupyterapp.commands.execute;
+  return minilayupTest.commands;
+}"""
+
+EDIT_FIRST_CELL = """async () => {
+  const notebook = minilayupTest.panel.content;
+  notebook.activeCellIndex = notebook.widgets.findIndex(cell => cell.model.type === 'code' && !cell.inputHidden);
+  await notebook.scrollToItem(notebook.activeCellIndex);
+  notebook.activeCell.editor.focus();
+}"""
+
 NOT_RUN = """() => minilayupTest.panel.content.widgets.map(cell => cell.model).filter(
   cell => cell.type === 'code' && cell.sharedModel.source.trim() && !cell.executionCount
 ).map(cell => 'this cell was not run: ' + cell.sharedModel.source)"""

@@ -67,6 +67,7 @@ def test_predictions_and_controls_work_with_keyboard(gallery: Notebook) -> None:
     assert gallery.find_unnamed_controls() == []
 
 
+@pytest.mark.exhaustive
 def test_invalid_state_line_displays_error(gallery: Notebook) -> None:
     for figure in gallery.browser_figures:
         figure.locator(STATE_LINE).fill("Something else=1")
@@ -105,18 +106,3 @@ def test_nothing_is_clipped_at_400_percent_zoom(gallery: Notebook) -> None:
         assert gallery.find_clipped_elements() == []
     finally:
         gallery.resize(1280, 900)
-
-
-def test_explanation_opens_after_prediction(context: Any, lab: Lab) -> None:
-    explanation = '<details class="meaning"><summary>What it means</summary>\n\nThis.\n\n</details>'
-    markdown = pytest.importorskip("nbformat").v4.new_markdown_cell(explanation)
-    lab.write_notebook("lesson.ipynb", "from minilayup.course import figures\nfigures.Race()", markdown)
-    with Notebook(context, lab, "lesson.ipynb") as lesson:
-        lesson.page.emulate_media(reduced_motion="reduce")
-        lesson.run()
-        opened = lesson.page.locator("details.meaning[open]")
-        assert opened.count() == 0
-        lesson.page.get_by_role("button", name="Submit prediction").press("Enter")
-        opened.wait_for()
-        assert lesson.console_errors == []
-        assert lesson.external_requests == []

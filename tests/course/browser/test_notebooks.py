@@ -5,6 +5,7 @@ Chromium's accessibility tree stands in for a screen reader. No real screen read
 
 import pytest
 
+from tests.course.browser.controls import use_browser_figure, use_widget
 from tests.course.browser.lab import NOTEBOOKS, Lab
 from tests.course.browser.page import SCREENSHOT_DIR, Notebook
 from tests.course.browser.scripts import BROKEN_FORMULAS, IDLE
@@ -51,6 +52,16 @@ def test_nothing_is_clipped_at_400_percent_zoom(notebook: Notebook) -> None:
         notebook.save_screenshots("zoom", whole=False)
     finally:
         notebook.resize(1280, 900)
+
+
+@each_notebook
+def test_controls_use_their_values_and_leave_the_shortcuts_working(notebook: Notebook) -> None:
+    notebook.page.locator("details").evaluate_all("folds => folds.forEach(fold => { fold.open = false; })")
+    notebook.page.emulate_media(reduced_motion="reduce")  # Skip the animations.
+    faults = [fault for figure in notebook.browser_figures for fault in use_browser_figure(notebook, figure)]
+    faults += [fault for figure in notebook.figures for fault in use_widget(notebook, figure)]
+    assert not faults, "\n".join(faults)
+    assert notebook.page.locator("details.meaning:not([open])").count() == 0, "A prediction opens its explanation."
 
 
 @each_notebook

@@ -85,6 +85,26 @@ def test_reopened_notebook_shows_images_and_working_browser_figure(context: Any,
         assert notebook.external_requests == []
 
 
+def test_page_that_cannot_save_new_runs_shows_the_image_until_the_cell_runs_again(context: Any, lab: Lab) -> None:
+    lab.write_notebook("reloaded.ipynb", SETUP, LAB)
+    with Notebook(context, lab, "reloaded.ipynb") as notebook:
+        page = notebook.page
+        notebook.run()
+        notebook.save()
+        page.reload()  # The kernel lives on.
+        page.locator(".minilayup-run").wait_for(state="attached")
+        page.get_by_text("Run the cell to use its controls").wait_for(timeout=60_000)
+        assert not page.get_by_role("button", name="Train").is_visible()
+
+        notebook.run()
+        page.get_by_role("slider", name="Workers").press("ArrowRight")
+        page.get_by_role("button", name="Train").click()
+        notebook.wait_until_idle()
+        notebook.save()
+        assert list_images(page) == []
+    assert IMAGE in (lab.notebooks / "reloaded.ipynb").read_text("utf-8")
+
+
 def test_untrusted_notebook_shows_images(context: Any, lab: Lab, saved: Path) -> None:
     document = json.loads(saved.read_text("utf-8"))
     document["metadata"]["title"] = "This change invalidates the signature."

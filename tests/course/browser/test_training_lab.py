@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from colors import contrast
 
+from tests.course.browser.controls import enter, find_dead_shortcuts, train, use_widget
 from tests.course.browser.lab import Lab
 from tests.course.browser.page import POLL_MS, Notebook
 
@@ -69,8 +70,59 @@ def test_double_click_trains_once_and_shortcuts_still_work(notebook: Notebook) -
         assert notebook.find_commands(control, "Control+s") == ["docmanager:save"]
 
 
+def test_typed_learning_rate_is_used(notebook: Notebook) -> None:
+    [figure] = notebook.figures
+    enter(notebook, figure.get_by_role("textbox", name="Learning rate"), "0.05", "Enter")
+    assert list(find_dead_shortcuts(notebook, "an entry")) == []
+    assert list(train(notebook, figure)) == []
+    assert "lr 0.05: " in figure.get_by_role("status").inner_text()
+
+
+OTHER_SLIDERS = """
+import ipywidgets as w
+import minilayup as lu
+from minilayup.course import figures
+
+lab = figures.TrainingLab(
+    lambda **_: lu.SGD(),
+    even=w.IntSlider(2, min=2, max=8, step=2, description="Even", continuous_update=False),
+    share=w.FloatSlider(0.5, min=0.25, max=1, step=0.25, description="Share"),
+    decay=w.FloatLogSlider(0.01, min=-3, max=0, step=0.5, description="Decay", continuous_update=False),
+    size=w.SelectionSlider(options=[8, 32, 128], description="Size", continuous_update=False),
+    lr=0.1,
+    samples=64,
+)
+lab
+"""
+EXECUTE = "async code => { await minilayupTest.panel.sessionContext.session.kernel.requestExecute({code}).done; }"
+LOSSES_OF_FOCUS = {
+    "disabled": "lab.controls['even'].disabled = True",
+    "hidden": "lab.controls['share'].layout.display = 'none'",
+    "removed": "lab.controls['decay'].close()",
+    "rendered again": "lab.controls['size'].orientation = 'vertical'",
+    "closed": "w.Widget.close_all()",
+}
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("role", ["slider", "textbox"])
+def test_other_sliders_use_their_values_and_hand_on_the_focus(context: Any, lab: Lab, role: str) -> None:
+    lab.write_notebook(f"{role}.ipynb", OTHER_SLIDERS)
+    with Notebook(context, lab, f"{role}.ipynb") as opened:
+        opened.run()
+        [figure] = opened.figures
+        faults = list(use_widget(opened, figure)) if role == "textbox" else []
+        for control, (loss, code) in zip(figure.get_by_role(role).element_handles(), LOSSES_OF_FOCUS.items()):
+            control.focus()
+            opened.page.evaluate(EXECUTE, code)
+            opened.wait_until_idle()
+            faults += find_dead_shortcuts(opened, f"the control was {loss}")
+        assert not faults, "\n".join(faults)
+
+
 def check_image_replaces_controls(notebook: Notebook, ending: str) -> None:
     assert notebook.page.get_by_role("button", name="Train").is_visible()
+    notebook.page.get_by_role("slider").first.focus()
     notebook.page.evaluate(f"async () => {{ await minilayupTest.panel.sessionContext.{ending}; }}")
     notebook.page.get_by_text("Run the cell to use its controls").wait_for(timeout=60_000)
     assert not notebook.page.get_by_role("button", name="Train").is_visible()
@@ -82,6 +134,7 @@ def check_image_replaces_controls(notebook: Notebook, ending: str) -> None:
 def test_image_replaces_the_controls_after_a_kernel_restart(notebook: Notebook) -> None:
     """This test must be the last one that uses the notebook."""
     check_image_replaces_controls(notebook, "restartKernel()")
+    assert list(find_dead_shortcuts(notebook, "a restart")) == []
 
 
 CRASH = "session.kernel.requestExecute({code: 'import os; os._exit(1)'})"
