@@ -152,8 +152,7 @@ class Notebook:
 
     def edit_first_cell(self) -> None:
         """Put the cursor into the first code cell that is not collapsed."""
-        self.page.evaluate(EDIT_FIRST_CELL)
-        self.page.wait_for_function("() => document.activeElement.matches('.cm-content')")
+        self.page.wait_for_function(EDIT_FIRST_CELL, polling=POLL_MS)
 
     def find_unexecuted_cells(self) -> list[str]:
         """Return a message for each code cell that was not executed."""

@@ -47,11 +47,13 @@ RECORDED_COMMANDS = """async () => {
   return minilayupTest.commands;
 }"""
 
-EDIT_FIRST_CELL = """async () => {
+# The editor cannot take the focus until JupyterLab has scrolled to it, so this is repeated until it returns true.
+EDIT_FIRST_CELL = """() => {
   const notebook = minilayupTest.panel.content;
   notebook.activeCellIndex = notebook.widgets.findIndex(cell => cell.model.type === 'code' && !cell.inputHidden);
-  await notebook.scrollToItem(notebook.activeCellIndex);
-  notebook.activeCell.editor.focus();
+  notebook.activeCell.editor?.focus();
+  if (document.activeElement.matches('.cm-content')) return true;
+  notebook.scrollToItem(notebook.activeCellIndex);
 }"""
 
 NOT_RUN = """() => minilayupTest.panel.content.widgets.map(cell => cell.model).filter(
