@@ -67,7 +67,7 @@ def test_each_method_obeys_exactly_the_closed_locks():
 def test_batches_with_two_digits_are_numbered(narrow):
     settings = "{...livingModule.openingOf(figure), forward: 'open'}"
     view = f"{{settings: {settings}, data, told: true, narrow: {narrow}}}"
-    assert ">10</text>" in node.node("locks", f"figure.draw({{...figure.start({settings}, data), time: 9}}, {view})")
+    assert ">12</text>" in node.node("locks", f"figure.draw({{...figure.start({settings}, data), time: 9}}, {view})")
 
 
 @pytest.mark.node
