@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from minilayup.course.grading.enrollment import Enrollment
 from tests.course.grading.harness import Course
 
 GRADEBOOKS = Path(__file__).parent / "gradebooks"
@@ -64,6 +65,18 @@ def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson
     assert {lesson: course.canvas(lesson)} == imported
     assert not (course.out / "canvas.csv").exists()
     assert [points for _, points in course.points()] == totals
+
+
+def test_grade_book_of_format_3_keeps_its_project_and_its_parameters(tmp_path, monkeypatch):
+    monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
+    shutil.copytree(GRADEBOOKS / "474ed296", tmp_path, dirs_exist_ok=True)
+    course = Course(tmp_path)
+    expected = {name: course.read(name) for name in ("points.csv", "canvas/04.csv", "canvas/project.csv")}
+    for download, lesson in (("submissions.zip", "04"), ("project.zip", "project")):
+        assert "0 graded" in course.grade(download, "--lesson", lesson)
+        assert {name: course.read(name) for name in expected} == expected
+    assert [points for _, points in course.points()] == ["13", "0", "0"]
+    assert Enrollment.load(course.out).parameters == {"04": {"04.1": {"lr": 0.04}}}
 
 
 @pytest.mark.grading
