@@ -33,7 +33,7 @@ def settle_parameters(
         The lessons whose remembered parameters ``--numbers`` has replaced by others.
 
     Raises:
-        ArgumentError: If the notebooks need a key or parameters that the instructor has not passed.
+        ArgumentError: If the notebooks need a key or parameters that the instructor has not passed, or need no key.
     """
     if not settings.key and (individual := [notebook.origin for notebook in notebooks if notebook.is_individual]):
         raise ArgumentError(
@@ -46,6 +46,13 @@ def settle_parameters(
             if lesson not in enrollment.parameters:
                 _infer(lesson, [each for each in notebooks if each.lesson == lesson], enrollment, read_graded)
         return []
+
+    shared = [lesson for lesson in lessons if lesson in enrollment.parameters]
+    if settings.key and shared and not settings.again and not any(notebook.is_individual for notebook in notebooks):
+        raise ArgumentError(
+            f"Nothing was graded, because lesson {shared[0]} has the same exercise parameters for the whole class. "
+            "Omit --key and unset MINILAYUP_KEY. If its handouts did have a key, pass --again."
+        )
 
     enrollment.enforced_lessons = sorted({*enrollment.enforced_lessons, *lessons})
     enrollment.parameter_options = sorted({*enrollment.parameter_options, settings.parameter_option})

@@ -14,22 +14,26 @@ PASS_NUMBERS = "Pass the --numbers of the export, or the defaults from 'minilayu
 ADVICE = (RAISE_SECONDS, RAISE_MEMORY, USE_IDLE_MACHINE, INSTALL, USE_RELEASE, PASS_NUMBERS)
 
 NO_INPUT = "input() got no answer"
+NO_HOST = "a line that uses Colab's folders or a GPU failed"
 
 # The Jupyter protocol and the verdicts carry an error only as text.
 MISSING_NAME = r"(?:ImportError: |ModuleNotFoundError: |module '[\w.]+' has no attribute )"
+NO_COLAB = r"ModuleNotFoundError: No module named 'google(?:\.colab)?'"
 LIBRARY_NAME = f"(?=.*'minilayup){MISSING_NAME}.*"
 MISSING_RESOURCE = (
     r"(?:\[Errno -?\d+\]|(?:OS|URL|FileNotFound)Error: |Error downloading|(?:with|No) CUDA|no NVIDIA"
-    r"|Parent directory |Exception: File `).*"  # These two are from torch.save and %run.
+    r"|Parent directory |Exception: File `|CalledProcessError: .*pip).*"  # From torch.save, %run and pip.
 )
 
 # Each pattern has an explanation or advice. These errors mean that the grader lacks something that the student has.
 SHORTAGES = {
-    r"ModuleNotFoundError: No module named 'google(?:\.colab)?'": "A submission cannot use Colab's files or secrets",
+    NO_COLAB: "A submission cannot use Colab's files or secrets",
     f"{MISSING_NAME}.*": INSTALL,
     r"UsageError: .*magic.*": "The grader has only IPython's own magic commands",
     re.escape(NO_INPUT): "The grader has no keyboard",
-    MISSING_RESOURCE: "A submission has no network, no GPU and only its own files, and needs free disk space",
+    f"{MISSING_RESOURCE}|{NO_HOST}": (
+        "A submission has no network, no GPU and only its own files, and needs free disk space"
+    ),
 }
 CONDITIONS = {
     "the code (?:ran for more than|did not stop).*": RAISE_SECONDS,

@@ -17,7 +17,8 @@ from shutil import copyfileobj
 from .notebook import TooLarge, Unreadable
 
 # These limits apply to each zip archive and to each student's submission.
-MAX_BYTES = 5 * 10**9
+MAX_BYTES = 10**9  # Of a submission.
+MAX_DOWNLOAD_BYTES = 5 * 10**9
 MAX_FILES = 100_000
 MAX_PATH_BYTES = 700  # Of a path inside an archive. macOS allows 1,024, including the temporary folder.
 MAX_NAME_BYTES = 240  # File systems allow 255, which leaves space for a suffix that makes the name unique.
@@ -66,15 +67,16 @@ def hash_files(prefix: str, files: Iterable[tuple[str, Path]]) -> str:
     return digest.hexdigest()
 
 
-def check_size(num_bytes: int, num_files: int) -> None:
+def check_size(num_bytes: int, num_files: int, is_download: bool = False) -> None:
     """Raise `TooLarge` if a submission or an archive exceeds the size limits."""
-    if num_bytes > MAX_BYTES:
-        raise TooLarge(f"the files exceed the limit of {MAX_BYTES // 10**9} GB")
+    max_bytes = MAX_DOWNLOAD_BYTES if is_download else MAX_BYTES
+    if num_bytes > max_bytes:
+        raise TooLarge(f"the files exceed the limit of {max_bytes // 10**9} GB")
     if num_files > MAX_FILES:
         raise TooLarge(f"there are more than {MAX_FILES:,} files")
 
 
-def unpack(archive: Path, scratch: Path, used_bytes: int = 0, used_files: int = 0) -> Path:
+def unpack(archive: Path, scratch: Path, used_bytes: int = 0, used_files: int = 0, is_download: bool = False) -> Path:
     """Unpack a zip archive into a new folder below ``scratch`` that is named after it, and return that folder.
 
     Args:
@@ -82,6 +84,7 @@ def unpack(archive: Path, scratch: Path, used_bytes: int = 0, used_files: int = 
         scratch: A temporary folder.
         used_bytes: The size of other files that count toward the same limit.
         used_files: The number of those files.
+        is_download: Whether it may hold the work of a whole class, which has a higher limit.
 
     Raises:
         Unreadable: If the archive is corrupt, password-protected or too large.
@@ -92,7 +95,8 @@ def unpack(archive: Path, scratch: Path, used_bytes: int = 0, used_files: int = 
     try:
         with zipfile.ZipFile(archive) as zip_file:
             members = zip_file.infolist()
-            check_size(used_bytes + sum(member.file_size for member in members), used_files + len(members))
+            num_bytes = used_bytes + sum(member.file_size for member in members)
+            check_size(num_bytes, used_files + len(members), is_download)
             for index, member in enumerate(members):
                 _extract(zip_file, member, destination, index)
     except ARCHIVE_ERRORS as error:

@@ -7,6 +7,7 @@ from pathlib import Path
 from .project import PACKAGE, PROJECT, list_modules
 
 SOLUTION = ("solutions", PROJECT, PACKAGE)  # A student who submits a clone of the repository includes it.
+SKIPPED_FOLDERS = {".ipynb_checkpoints", "site-packages"}
 
 
 @dataclass(frozen=True)
@@ -28,12 +29,18 @@ def find_packages(files: Mapping[Path, Path]) -> list[Package]:
     Args:
         files: The submitted files, by their paths as their author named them.
     """
-    files = {path: file for path, file in files.items() if ".ipynb_checkpoints" not in path.parts}
+    files = {path: file for path, file in files.items() if SKIPPED_FOLDERS.isdisjoint(path.parts)}
     folders = {path.parent for path in files if path.name in list_modules()}
+    folders = {folder for folder in folders if folder.parts[-len(SOLUTION) :] != SOLUTION}
+    if any(folder.name == PACKAGE for folder in folders):  # Other packages, such as minilayup, share a module's name.
+        foreign = {
+            path.parent for path in files if path.suffix == ".py" and path.name not in {*list_modules(), "__init__.py"}
+        }
+        folders = {folder for folder in folders if folder.name == PACKAGE or folder not in foreign}
     packages = []
     for folder in sorted(folders):
         is_subpackage = folder.name != PACKAGE and any(parent.name == PACKAGE for parent in folders & {*folder.parents})
-        if not is_subpackage and folder.parts[-len(SOLUTION) :] != SOLUTION:
+        if not is_subpackage:
             own = {path.relative_to(folder): file for path, file in files.items() if path.is_relative_to(folder)}
             packages.append(Package(folder.as_posix() if folder.name else PACKAGE, own))
     return packages

@@ -16,7 +16,7 @@ from threading import Event, Lock, Semaphore
 
 from ..bundled import list_project_files, shipped_notebooks
 from ..exercise import EXPECTED_NO_ERROR, Verdict
-from .conditions import CONDITIONS, USE_IDLE_MACHINE
+from .conditions import CONDITIONS, INSTALL, USE_IDLE_MACHINE
 from .judge import MAX_FILE_BYTES, MAX_TEXT_LENGTH, SetupFailed, Stopped
 from .packages import Package
 from .project import PACKAGE, PROJECT, Part, list_parts
@@ -32,12 +32,13 @@ TERMINATED = "the code terminated the tests"
 VERDICT = re.compile(r"✘ Not yet\.\n  expected: (.*?)\n  yours:    (.*?)\n  hint:     (.*)", re.DOTALL)
 NOT_ATTEMPTED = "Failed: – Not attempted"
 TIMEOUT = r"no end after \d+ seconds|none arrived|Timeout \(.*\)|[Tt]imed out.*"
-FORBIDDEN_IMPORT = re.compile(r"ModuleNotFoundError: (import of |No module named ')minilayup")
 
 PROJECT_CONDITIONS = {
     TIMEOUT: USE_IDLE_MACHINE,
     f"{TERMINATED}|crashed with exit code -9": "The machine may have run out of memory",
-    **CONDITIONS,
+    # The student has run the same tests, so a name that is missing from PyTorch or from the package is a mistake.
+    r"ModuleNotFoundError: No module named '(?!(?:minilayup|mylayup|torch)\b).*": INSTALL,
+    **{pattern: advice for pattern, advice in CONDITIONS.items() if advice != INSTALL},
 }
 
 
@@ -146,8 +147,7 @@ def _parse_verdict(error: str) -> Verdict:
 def _iter_doubts(verdicts: Iterable[Verdict]) -> Iterator[str]:
     """Yield a cause and its remedy for each test that the grader's conditions may have failed."""
     for verdict in verdicts:
-        if not FORBIDDEN_IMPORT.search(verdict.yours):
-            for pattern, advice in PROJECT_CONDITIONS.items():
-                if match := re.search(pattern, verdict.yours):
-                    yield f"{match[0].rstrip('.')}. {advice}"
-                    break
+        for pattern, advice in PROJECT_CONDITIONS.items():
+            if match := re.search(pattern, verdict.yours):
+                yield f"{match[0].rstrip('.')}. {advice}"
+                break

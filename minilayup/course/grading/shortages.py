@@ -9,17 +9,25 @@ import builtins
 import dis
 import inspect
 import re
+import sys
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from numbers import Number
 from types import CodeType
 from typing import Any
+lazy from unittest.mock import MagicMock
 
-from .conditions import LIBRARY_NAME, NO_INPUT, SHORTAGES
+from ..lesson import Lesson
+from .conditions import LIBRARY_NAME, NO_COLAB, NO_HOST, NO_INPUT, SHORTAGES
 
-MAX_PROMPTS = 100  # In one statement. A loop may ask until it gets an answer.
+MAX_PROMPTS = 100  # In one statement.
 EVALUATORS = {"get_ipython", "eval", "exec"}  # They run code that is a string. Magic commands call the first.
 READS = ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS")
+
+
+class _EndlessPrompts(BaseException):
+    """An exception that ends a loop which asks until it gets a reply, even if the loop catches every `Exception`."""
 
 
 class ShortageTracker:
@@ -29,7 +37,8 @@ class ShortageTracker:
         self._shell = shell
         self._sources: defaultdict[str, set[str]] = defaultdict(set)  # For each variable, those that it came from.
         self._marks: dict[str, str] = {}  # For each marked variable, its shortage.
-        self._unnamed: list[str] = []  # The shortages of statements that can define any name, such as %run.
+        self._unnamed: list[str] = []  # The shortages that may have left any name undefined, such as that of %run.
+        self._with_effects: dict[str, None] = {}  # The shortages of statements that would have done more than assign.
         self._num_prompts = 0
         shell.kernel.raw_input = self._on_prompt
         shell.kernel.getpass = self._on_prompt
@@ -55,7 +64,7 @@ class ShortageTracker:
         self._marks["input"] = NO_INPUT  # This covers the functions that call it.
         self._num_prompts += 1
         if self._num_prompts > MAX_PROMPTS:
-            raise EOFError(NO_INPUT)
+            raise _EndlessPrompts
         return ""
 
     async def _run_statement(self, code: CodeType, result: object = None, *, async_: bool = False) -> bool:
@@ -64,41 +73,96 @@ class ShortageTracker:
         reads, writes = _find_names(code)
         needed = self._add_sources(reads)
         before = {name: namespace.get(name, ...) for name in writes}
-        shortage = next((shortage for name, shortage in self._marks.items() if name in needed), "")
+        inherited = next((shortage for name, shortage in self._marks.items() if name in needed), "")
         self._num_prompts = 0
-        try:
-            outcome = eval(code, self._shell.user_global_ns, namespace)
-            if async_:
-                await outcome
-        except Exception as error:
-            text = f"{type(error).__name__}: {error}"
-            if not shortage and _is_shortage(text):
-                shortage = text
-                if reads & EVALUATORS or ("*",) in code.co_consts:
-                    self._unnamed.append(text)
-            elif not shortage and not self._num_prompts:
-                raise
-        finally:
-            for name in writes:
-                if namespace.get(name, ...) is not before[name]:
-                    self._marks.pop(name, None)
-                    self._sources[name] = self._add_sources(reads) if name in needed else set()
-                self._sources[name] |= reads
 
-        if shortage := shortage or (NO_INPUT if self._num_prompts else ""):
-            mutable = {name for name in needed if name in namespace and _may_change(namespace[name], shortage)}
-            self._marks |= dict.fromkeys(writes | mutable, shortage)
+        error = await self._evaluate(code, async_)
+        own = NO_INPUT if self._num_prompts else _find_shortage(code, error)
+        if re.search(NO_COLAB, own):  # The import may be inside a function, a module or a cell magic.
+            with _imitate_colab():
+                await self._evaluate(code, async_)
+
+        for name in writes:
+            if namespace.get(name, ...) is not before[name]:
+                self._marks.pop(name, None)
+                self._sources[name] = set(needed) if name in needed else set()
+            self._sources[name] |= reads
+
+        if shortage := inherited or own:
+            self._marks |= dict.fromkeys(writes | self._find_changeable(reads, shortage), shortage)
+            if own and (reads & EVALUATORS or ("*",) in code.co_consts):
+                self._unnamed.append(own)
+            if reads and shortage != NO_INPUT:  # It would have prepared files or settings, unlike an import.
+                self._with_effects[shortage] = None
+        elif error is not None:
+            if not isinstance(error, NameError):  # They may be why the rest of this cell defines nothing.
+                self._unnamed += [f"{_describe(error)}\n  after {each}" for each in self._with_effects]
+            raise error
         return False
 
-    def _add_sources(self, names: Iterable[str]) -> set[str]:
-        """Return the names together with all those that their values came from."""
-        found = set(names)
+    async def _evaluate(self, code: CodeType, is_async: bool) -> BaseException | None:
+        """Run a statement and return its error. The interrupt at the time limit is raised."""
+        try:
+            outcome = eval(code, self._shell.user_global_ns, self._shell.user_ns)
+            if is_async:
+                await outcome
+        except (Exception, SystemExit, _EndlessPrompts) as error:
+            return error
+        return None
+
+    def _find_changeable(self, reads: set[str], shortage: str) -> set[str]:
+        """Return the variables whose objects a statement may change although it only reads them, such as lists."""
+        namespace = self._shell.user_ns
+
+        def is_object(name: str) -> bool:
+            return name in namespace and not isinstance(namespace[name], (Number, str, Lesson))
+
+        def may_change(value: object) -> bool:
+            if inspect.ismodule(value):  # A reply can be a seed. Without os.chdir(), a later line fails by itself.
+                return shortage == NO_INPUT
+            return value.__module__ == "__main__" if inspect.isclass(value) else not inspect.isroutine(value)
+
+        return {name for name in self._add_sources(reads, is_object) if may_change(namespace[name])}
+
+    def _add_sources(self, names: Iterable[str], is_included: Callable[[str], bool] = bool) -> set[str]:
+        """Return the included names together with all included ones that their values came from."""
+        found = set(filter(is_included, names))
         pending = list(found)
         while pending:
-            new = self._sources.get(pending.pop(), set()) - found
+            new = set(filter(is_included, self._sources.get(pending.pop(), set()) - found))
             found |= new
             pending += new
         return found
+
+
+@contextmanager
+def _imitate_colab() -> Iterator[None]:
+    """Make ``google.colab`` a module that does nothing. A notebook that tests for Colab must not find it otherwise."""
+    google = MagicMock()
+    modules = {"google": google, "google.colab": google.colab}
+    earlier = {name: sys.modules[name] for name in modules if name in sys.modules}
+    sys.modules |= modules
+    try:
+        yield
+    finally:
+        for name in modules:
+            sys.modules.pop(name, None)
+        sys.modules |= earlier
+
+
+def _describe(error: BaseException | None) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+def _find_shortage(code: CodeType, error: BaseException | None) -> str:
+    """Return the shortage that explains a statement's error, or ""."""
+    text = _describe(error)
+    if error is None or re.search(LIBRARY_NAME, text):  # In another release's notebook, any exercise can differ.
+        return ""
+    if any(re.search(pattern, text) for pattern in SHORTAGES):
+        return text
+    is_on_colab = any(isinstance(constant, str) and constant.startswith("/content") for constant in code.co_consts)
+    return NO_HOST if is_on_colab or "cuda" in code.co_names else ""
 
 
 def _find_names(code: CodeType) -> tuple[set[str], set[str]]:
@@ -128,16 +192,3 @@ def _iter_blocks(code: CodeType) -> Iterator[CodeType]:
     yield code
     for constant in filter(inspect.iscode, code.co_consts):
         yield from _iter_blocks(constant)
-
-
-def _is_shortage(error: str) -> bool:
-    if re.search(LIBRARY_NAME, error):  # The notebook may be from another release, in which any exercise can differ.
-        return False
-    return any(re.search(pattern, error) for pattern in SHORTAGES)
-
-
-def _may_change(value: object, shortage: str) -> bool:
-    """Return whether a statement with this shortage would have changed an object that it only reads, such as a list."""
-    if inspect.ismodule(value):  # A reply can be a seed. Without os.chdir(), a later line fails by itself.
-        return shortage == NO_INPUT
-    return not (isinstance(value, (Number, str)) or inspect.isroutine(value) or inspect.isclass(value))

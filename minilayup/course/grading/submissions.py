@@ -15,7 +15,7 @@ from ..lesson import LESSONS
 from .files import ARCHIVE_ERRORS, is_system_file, list_files, unpack
 from .labels import CANVAS, LESSON_NAME, Label, format_label, is_full_name, is_generic, parse_label, parse_plain_label
 from .notebook import Unreadable
-from .project import PACKAGE, list_modules
+from .project import PACKAGE, PROJECT, list_modules
 from .text import to_printable
 
 MAX_FOLDER_DEPTH = 4  # Of the folders that may enclose the students' submissions.
@@ -76,7 +76,7 @@ def open_download(
     with TemporaryDirectory(prefix="received-") as scratch:
         scanner = _Scanner(is_known, set(map(Path.resolve, excluded)), Path(scratch).resolve(), modules)
         try:
-            folder = path if path.is_dir() else unpack(path, scanner.scratch)
+            folder = path if path.is_dir() else unpack(path, scanner.scratch, is_download=True)
             submissions = scanner.scan(folder.resolve(), depth=0)
         except Unreadable as error:
             raise ArgumentError(
@@ -146,13 +146,17 @@ class _Scanner:
             return True
         return any(NOTEBOOK_OR_ARCHIVE.search(name) or name in self.modules for name in names)
 
+    def _is_package(self, path: Path) -> bool:
+        return path.name == PACKAGE and any(os.path.exists(path / name) for name in self.modules)
+
     def _is_identified(self, author: Submission | Label) -> bool:
         return bool(author.platform) or (self.is_known(author.name) and not is_generic(author.name))
 
     def _scan_class(self, path: Path, label: Label, is_only_entry: bool, depth: int) -> list[Submission]:
         """Return the submissions in a folder or archive, or an empty list if it is itself one student's work."""
-        is_package = path.name == PACKAGE and any(os.path.exists(path / name) for name in self.modules)
-        if depth == MAX_FOLDER_DEPTH or is_package:
+        is_author = is_full_name(label.name) and not is_generic(label.name)
+        packages = [path, path / PACKAGE, path / PROJECT / PACKAGE] if is_author else [path]
+        if depth == MAX_FOLDER_DEPTH or any(map(self._is_package, packages)):
             return []
         is_section = len(label.name) <= 2  # As in "B" or "04".
         is_wrapper = is_generic(label.name) or is_section or (is_only_entry and not self._is_identified(label))
@@ -162,7 +166,7 @@ class _Scanner:
             if path.is_dir():
                 inner = self.scan(path, depth + 1)
             elif path.suffix.lower() == ".zip" and (is_wrapper or _has_platform_names(path)):
-                inner = self.scan(unpack(path, self.scratch), depth + 1)
+                inner = self.scan(unpack(path, self.scratch, is_download=True), depth + 1)
 
         others = [submission for submission in inner if submission.name != label.name or not submission.name]
         authors = [submission for submission in others if self._may_have_work(submission)]

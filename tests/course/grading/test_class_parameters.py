@@ -71,6 +71,15 @@ def test_numbers_is_remembered(course, numbers, notebook, points):
     assert course.points() == [("Berg, Anna", "2"), ("Smith, John", points)]
 
 
+def test_stray_key_changes_nothing(course):
+    course.put("in/Anna Berg/a.ipynb", OWN)
+    course.grade("in", roster=CANVAS_ROSTER)
+    course.put("late/John Smith/a.ipynb", OWN)
+    assert "unset MINILAYUP_KEY" in course.grade("late", "--key", "of another lesson", exit_code=2)
+    course.grade("late")
+    assert course.points() == [("Berg, Anna", "2"), ("Smith, John", "2")]
+
+
 def test_older_book_asks_for_the_numbers_that_it_did_not_remember(course, numbers):
     course.put("in/Anna Berg/a.ipynb", OWN)
     course.grade("in", "--numbers", numbers)

@@ -206,7 +206,7 @@ def test_oversized_submission_is_rejected_without_being_read(course):
         file.truncate(10**12)  # Sparse. Hashing it would exceed the test's time limit.
     course.grade("in", exit_code=1)
     assert course.points() == [("Anna Berg", ""), ("John Smith", "1")]
-    assert "limit of 5 GB" in course.read("points.csv")[0]["remarks"]
+    assert "limit of 1 GB" in course.read("points.csv")[0]["remarks"]
 
 
 @pytest.mark.parametrize("remedy", ["resubmit", "ignore"])

@@ -131,6 +131,8 @@ SAW_PASSED = {"output_type": "stream", "text": ["04.2 ✔ Passed.\n", "  expecte
         ([SAW_ERROR], [NO_PANDAS], None),
         ([SAW_ERROR], [NO_PANDAS.replace("pandas", "seaborn")], "seaborn"),
         ([SAW_ERROR, SAW_PASSED], [NO_PANDAS], "pandas"),  # The student went on to install it.
+        ([{"ename": "KeyError", "evalue": "'lr'"}], [f"KeyError: 'lr'\n  after {NO_PANDAS}"], None),
+        ([], [f"KeyError: 'lr'\n  after {NO_PANDAS}"], "pandas"),
         ([SAW_PASSED], [], "04.2 passed in the saved notebook"),
         ([SAW_PASSED], [MISMATCH_NOTE.format(lesson="04")], "other exercise parameters"),
         ("malformed", [], None),

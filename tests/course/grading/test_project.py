@@ -75,6 +75,8 @@ UPLOADS = {
     "checkpoints": solve_two_parts("mylayup/") | {".ipynb_checkpoints/gossip.py": RIGHT},
     "subpackage": solve_two_parts("mylayup/") | {"mylayup/trainers/gossip.py": RIGHT},
     "two copies": solve_two_parts("mylayup/") | {"attempt/mylayup/sync.py": RIGHT, "mylayup_old/sync.py": ""},
+    "other packages": solve_two_parts("mylayup/")
+    | dict.fromkeys(["venv/site-packages/requests/gossip.py", "minilayup/gossip.py", "minilayup/cli.py"], RIGHT),
     "clone": WHOLE | {"notebooks/solutions/project/mylayup/gossip.py": RIGHT},
 }
 
@@ -103,7 +105,7 @@ def test_package_is_found_and_no_folder_of_it_is_a_student(course, upload, roste
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-@pytest.mark.parametrize("upload", [name for name in UPLOADS if name != "two copies"])  # Those look like a class.
+@pytest.mark.parametrize("upload", UPLOADS)
 def test_only_student_of_a_zip_is_one_student(course, upload):
     course.put_zip("in", {f"Anna Berg/{name}": content for name, content in UPLOADS[upload].items()})
     course.grade("in", *PROJECT)
@@ -157,6 +159,8 @@ def test_moodle_gets_points_and_feedback(course):
         ("on rank 0, ModuleNotFoundError: No module named 'einops'", True),
         ("no end after 8 seconds", True),
         ("on rank 0, ModuleNotFoundError: import of minilayup halted; None in sys.modules", False),
+        ("on rank 0, AttributeError: module 'torch.distributed' has no attribute 'allreduce'", False),
+        ("on rank 0, ModuleNotFoundError: No module named 'mylayup.helper'", False),
         ("rank 0 of 2 is off by up to 0.1", False),
     ],
 )

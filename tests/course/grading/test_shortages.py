@@ -1,12 +1,13 @@
 """Tests that a line which needs the student's machine affects only the answers that depend on it."""
 
+import sys
 from types import SimpleNamespace
 
 import pytest
 from IPython.core.interactiveshell import InteractiveShell
 from traitlets.config import Config
 
-from minilayup.course.grading.conditions import NO_INPUT
+from minilayup.course.grading.conditions import NO_HOST, NO_INPUT
 from minilayup.course.grading.shortages import ShortageTracker
 
 NO_COLAB = "No module named 'google"
@@ -50,6 +51,11 @@ def run(tmp_path, monkeypatch):
         "from only_the_student_has import *",
         "name = input('Name: ')\nprint(name.split()[0])",
         "age = int(input('Age: '))",
+        "while True:\n    try:\n        age = int(input())\n        break\n    except Exception:\n        pass",
+        "import sys\nif input('Run? ') != 'y':\n    sys.exit()",
+        "import os\nassert os.path.isdir('/content/drive/MyDrive')",
+        "import torch\nassert torch.cuda.device_count() > 64",
+        "import subprocess\nraise subprocess.CalledProcessError(1, ['pip', 'install', 'seaborn'])",
         "name = ''\nwhile not name:\n    name = input()",
         "from getpass import getpass\ntoken = getpass()",
         "name = input()\nfor name in 'ab':\n    number = 1",
@@ -77,6 +83,9 @@ def test_answer_that_does_not_depend_on_the_lines_is_unaffected(run, lines):
         (["number = int(input())", "%%time\nanswer_00_1 = number"], NO_INPUT),
         (["check = print\ncheck('00.1', float(input()))"], NO_INPUT),
         (["from google.colab import files\nanswer_00_1 = len(files.upload())"], NO_COLAB),
+        (["class Config: pass\nConfig.percent = input()\nanswer_00_1 = Config.percent"], NO_INPUT),
+        (["from google.colab import drive\ndrive.mount('drive')", "[][0]\nanswer_00_1 = 1"], NO_COLAB),
+        (["path = [][0] + '/content/drive'\nanswer_00_1 = len(path)"], NO_HOST),
         (["import absent", "class answer_00_1:\n    def step(self):\n        return absent.x"], "'absent'"),
         (["import absent, math\nanswer_00_1 = math.pi"], "'absent'"),
         (["from absent import *\nanswer_00_1 = anything"], "'absent'"),
@@ -92,6 +101,29 @@ def test_answer_that_may_depend_on_a_shortage_names_it(run, cells, shortage):
 @pytest.mark.parametrize("line", ["1 / 0", "typo", "assert False", "raise SystemExit", "from minilayup import gone"])
 def test_any_other_error_ends_its_cell(run, line):
     assert run(f"import absent\nanswer_00_1 = 1\n{line}\nanswer_00_1 = 2") == (1, [])
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [
+        "%%time\nMOUNT\nanswer_00_1 = 1",
+        "if __name__ == '__main__':\n    MOUNT\n    answer_00_1 = 1",
+        "def main():\n    MOUNT\n    return 1\nanswer_00_1 = main()",
+        "from mounts import value as answer_00_1",
+    ],
+)
+def test_colab_lines_inside_a_statement_do_nothing_and_colab_stays_absent(run, monkeypatch, tmp_path, cell):
+    mount = "from google.colab import drive; drive.mount('/content/drive')"
+    (tmp_path / "mounts.py").write_text(f"{mount}; value = 1")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert run(cell.replace("MOUNT", mount))[0] == 1
+    assert "google.colab" not in sys.modules
+
+
+def test_later_line_that_only_shows_an_answer_does_not_affect_it(run):
+    setup = "import math\nfrom minilayup import course\nlesson = course.open('00')\ncheck = lesson.check"
+    answer = "answer_00_1 = math.floor(50)\ncheck('00.1', answer_00_1)"
+    assert run(setup, answer, "print(input(), answer_00_1, lesson.number)") == (50, [])
 
 
 def test_statement_can_await(run):
