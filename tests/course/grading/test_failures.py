@@ -71,6 +71,7 @@ def test_check_that_cannot_start_its_ranks_leaves_the_grade_open(tmp_path):
 
 
 @pytest.mark.grading
+@pytest.mark.exhaustive
 def test_long_or_linked_temporary_folder_costs_no_point(tmp_path, monkeypatch, request):
     (tmp_path / ("x" * 60)).mkdir()
     folder = Path(f"/tmp/link-{os.getpid()}")

@@ -152,6 +152,7 @@ def test_assigned_parameters_override_those_in_notebook():
 
 
 @forked
+@pytest.mark.exhaustive
 def test_names_from_deleted_cells_are_restored():
     # Students often delete cells after running them.
     original = read_cells("10")
@@ -193,6 +194,7 @@ def test_crashing_and_hanging_cells_are_skipped():
 
 
 @forked
+@pytest.mark.exhaustive
 def test_hanging_answer_fails_only_its_exercise(monkeypatch):
     monkeypatch.setattr("minilayup.course.grading.judge.DEFAULT_LIMITS", Limits(seconds=1))
     forever = "def answer_00_2():\n    while True: pass"

@@ -20,7 +20,7 @@ RUNAWAY = "import threading; kept = b'x' * 1_600_000_000; threading.Event().wait
 COMMAND = [sys.executable, "-c", RUNAWAY, str(os.getpid())]
 
 
-@pytest.mark.ci_cases("kernel", "child")
+@pytest.mark.ci_cases("child")
 @pytest.mark.parametrize(
     "cell",
     [

@@ -72,6 +72,7 @@ class TestInKernel:
     def test_answer_in_a_hardware_cell_earns_its_point(self):
         assert {"06.1", "06.2"} <= set(list_passed(judge("06", [read_solutions("06")], ids=["hardware"])))
 
+    @pytest.mark.exhaustive
     def test_again_keeps_the_recorded_points_of_a_handout_that_no_longer_runs(self, tmp_path, monkeypatch):
         course = Course(tmp_path)
         cells = [{"cell_type": "code", "source": text} for text in (SETUP_OF_0_2, "answer_06_1 = [2, null]")]
