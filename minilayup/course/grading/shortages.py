@@ -5,6 +5,7 @@ depend on it. A statement that fails for a shortage is therefore skipped, and it
 empty text. The variables that such a statement may have changed are marked, and so is whatever is computed from them.
 """
 
+import ast
 import builtins
 import dis
 import inspect
@@ -30,6 +31,13 @@ class _EndlessPrompts(BaseException):
     """An exception that ends a loop which asks until it gets a reply, even if the loop catches every `Exception`."""
 
 
+class _ImportSplitter(ast.NodeTransformer):
+    """A transformer of ``import a, b`` into two statements, so that a missing module does not affect the other."""
+
+    def visit_Import(self, node: ast.Import) -> list[ast.Import]:
+        return [ast.copy_location(ast.Import([alias]), node) for alias in node.names]
+
+
 class ShortageTracker:
     """A replacement for the method with which an IPython shell runs each top-level statement of a cell."""
 
@@ -40,6 +48,7 @@ class ShortageTracker:
         self._unnamed: list[str] = []  # The shortages that may have left any name undefined, such as that of %run.
         self._with_effects: dict[str, None] = {}  # The shortages of statements that would have done more than assign.
         self._num_prompts = 0
+        shell.ast_transformers.append(_ImportSplitter())
         shell.kernel.raw_input = self._on_prompt
         shell.kernel.getpass = self._on_prompt
 
