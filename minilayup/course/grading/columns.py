@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 from itertools import chain
 
+from ...errors import ArgumentError
 from .names import split_plain_words
 from .text import Row
 
@@ -116,15 +117,27 @@ def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]], participa
                 columns.setdefault("email", [index])
         if not has_names(columns):
             unknown = [index for index in list_unknown_columns(header, columns) if headers[index] != "status"]
-            columns |= _find_name_column(rows, unknown, usual=columns["participant"][0] + 1)
+            columns |= _find_name_column(header, rows, unknown, columns["participant"][0])
     return columns
 
 
-def _find_name_column(rows: Sequence[Sequence[str]], indices: Sequence[int], usual: int) -> dict[str, list[int]]:
-    """Find a worksheet's names in any language, as the text that varies most. An anonymous worksheet has none."""
+def _find_name_column(
+    header: Sequence[str], rows: Sequence[Sequence[str]], indices: Sequence[int], participant: int
+) -> dict[str, list[int]]:
+    """Find a worksheet's names in any language, as the text that varies most. An anonymous worksheet has none.
+
+    Raises:
+        ArgumentError: If several columns qualify, and the worksheet is not in Moodle's own order.
+    """
     counts = {index: len({row[index] for row in rows if not NOT_A_NAME.search(row[index])}) for index in indices}
-    best = max(counts, key=lambda index: (counts[index], index == usual), default=None)
-    return {"name": [best]} if best is not None and 2 * counts[best] >= len(rows) else {}
+    most = max(counts.values(), default=0)
+    best = [index for index in indices if counts[index] == most and 2 * most >= len(rows)]
+    if len(best) > 1 and (participant, best[0]) != (0, 1):
+        raise ArgumentError(
+            f"The worksheet's names may be in the column {header[best[0]]!r} or {header[best[1]]!r}. "
+            "Change the header of the right one to 'Full name'."
+        )
+    return {"name": best[:1]} if best else {}
 
 
 def list_unknown_columns(header: Sequence[str], columns: dict[str, list[int]]) -> list[int]:

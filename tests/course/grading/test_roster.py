@@ -178,6 +178,15 @@ def test_order_of_a_worksheets_columns_does_not_matter(tmp_path, header, word, g
         assert find_maximum_grade([entry.row for entry in entries]) == 3
 
 
+def test_reordered_worksheet_whose_names_are_ambiguous_is_rejected(tmp_path):
+    table = [["Идентификатор", "Полное имя", "Ответ"], ["Участник 71", "Иван Петров", "См. файл"]]
+    (tmp_path / "class.csv").write_text("\n".join(map(";".join, table)), "utf-8")
+    assert [entry.seed for entry in read_roster(tmp_path / "class.csv")] == ["Иван Петров"]
+    (tmp_path / "class.csv").write_text("\n".join(";".join(reversed(row)) for row in table), "utf-8")
+    with pytest.raises(ArgumentError, match="'Ответ' or 'Полное имя'"):
+        read_roster(tmp_path / "class.csv")
+
+
 @pytest.mark.parametrize("text", ["name,number\nAnna,СТ1\nEva,СТ2\n", "name,team\nAnna,Équipe 1\nEva,Équipe 1\n"])
 def test_student_numbers_and_groups_are_not_participant_numbers(tmp_path, text):
     (tmp_path / "class.csv").write_text(text, "utf-8")
