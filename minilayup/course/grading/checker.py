@@ -4,6 +4,7 @@ No code of the student's runs here, so a notebook cannot change these verdicts. 
 limits of its own, because a check such as that of exercise 04.2 trains with the student's numbers.
 """
 
+import gc
 import multiprocessing
 import os
 import signal
@@ -43,6 +44,7 @@ class Checker:
             multiprocessing.get_context("fork") if sys.platform == "linux" else multiprocessing.get_context("spawn")
         )
         self._server = context.Process(target=_serve, args=(requests, self._requests))
+        gc.freeze()  # A collection in any of the processes would copy the memory of all imported modules.
         with requests:
             self._server.start()
         return self
