@@ -154,9 +154,7 @@ class _Scanner:
 
     def _scan_class(self, path: Path, label: Label, is_only_entry: bool, depth: int) -> list[Submission]:
         """Return the submissions in a folder or archive, or an empty list if it is itself one student's work."""
-        is_author = is_full_name(label.name) and not is_generic(label.name)
-        packages = [path, path / PACKAGE, path / PROJECT / PACKAGE] if is_author else [path]
-        if depth == MAX_FOLDER_DEPTH or any(map(self._is_package, packages)):
+        if depth == MAX_FOLDER_DEPTH or self._is_package(path):
             return []
         is_section = len(label.name) <= 2  # As in "B" or "04".
         is_wrapper = is_generic(label.name) or is_section or (is_only_entry and not self._is_identified(label))
@@ -176,6 +174,8 @@ class _Scanner:
             return inner if len(authors) > 1 or any(author.name for author in authors) else []
 
         # Nothing is known about the authors, as in the first run without a roster, so their names must tell.
+        if is_full_name(label.name) and any(map(self._is_package, [path / PACKAGE, path / PROJECT / PACKAGE])):
+            return []
         if len(authors) < 2 or len(others) < len(inner):
             return []
         has_full_names = not is_full_name(label.name) and all(is_full_name(author.name) for author in authors)

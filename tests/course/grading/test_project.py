@@ -112,6 +112,14 @@ def test_only_student_of_a_zip_is_one_student(course, upload):
     assert course.points() == [("Anna Berg", "24")]
 
 
+@pytest.mark.parametrize("stray", ["mylayup", "project/mylayup"])
+def test_class_folder_with_a_package_of_its_own_is_not_one_student(course, stray):
+    for folder in (stray, "Anna Berg/mylayup", "John Smith/mylayup"):
+        course.put(f"in/Spring Term/{folder}/sync.py", RIGHT)
+    course.grade("in", *PROJECT, roster=ROSTER, exit_code=1)  # The stray package has no author.
+    assert course.points()[:2] == [("Anna Berg", "12"), ("John Smith", "12")]
+
+
 def test_package_without_an_author_is_left_to_the_instructor(course):
     course.put("in/Anna Berg/mylayup/sync.py", RIGHT)
     course.put("in/john_smith_project.zip", make_zip(WHOLE))
