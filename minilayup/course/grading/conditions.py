@@ -1,6 +1,7 @@
 """The errors that the grader's conditions can cause in a correct submission, and what removes them."""
 
 import re
+from collections.abc import Mapping
 
 from ..exercise import CHECK_FAILED_HINT, TIMEOUT_HINT
 
@@ -43,6 +44,14 @@ CONDITIONS = {
     rf".*(?=\n.*(?:{re.escape(TIMEOUT_HINT)}|{re.escape(CHECK_FAILED_HINT)}))": USE_IDLE_MACHINE,
     **SHORTAGES,
 }
+
+
+def find_condition(error: str, conditions: Mapping[str, str]) -> str:
+    """Return the cause and the advice of the first condition that matches an error, or "" if none does."""
+    for pattern, advice in conditions.items():
+        if match := re.search(pattern, error):
+            return f"{match[0].rstrip('.')}. {advice}"
+    return ""
 
 
 def remove_advice(note: str) -> str:

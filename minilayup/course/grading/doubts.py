@@ -3,7 +3,7 @@
 import re
 import sys
 
-from .conditions import CONDITIONS, LIBRARY_NAME, USE_RELEASE
+from .conditions import CONDITIONS, LIBRARY_NAME, USE_RELEASE, find_condition
 from .editions import find_other_release
 from .judge import SHORTAGE_NOTE, Judgment
 from .notebook import Notebook
@@ -38,8 +38,6 @@ def list_doubts(notebook: Notebook, judgment: Judgment) -> list[str]:
         message = re.search(ERROR, text) or re.search("(.{1,200})", text)
         if message and notebook.shows(message[1]) and not passed:
             continue  # The student has seen the same failure.
-        for pattern, advice in conditions.items():
-            if match := re.search(pattern, text):
-                doubts.append(f"{match[0].rstrip('.')}. {advice}")
-                break
+        if doubt := find_condition(text, conditions):
+            doubts.append(doubt)
     return [OPEN_NOTE + doubt for doubt in dict.fromkeys(doubts)]

@@ -33,9 +33,8 @@ def find_packages(files: Mapping[Path, Path]) -> list[Package]:
     folders = {path.parent for path in files if path.name in list_modules()}
     folders = {folder for folder in folders if folder.parts[-len(SOLUTION) :] != SOLUTION}
     if any(folder.name == PACKAGE for folder in folders):  # Other packages, such as minilayup, share a module's name.
-        foreign = {
-            path.parent for path in files if path.suffix == ".py" and path.name not in {*list_modules(), "__init__.py"}
-        }
+        expected = {*list_modules(), "__init__.py"}
+        foreign = {path.parent for path in files if path.suffix == ".py" and path.name not in expected}
         folders = {folder for folder in folders if folder.name == PACKAGE or folder not in foreign}
     packages = []
     for folder in sorted(folders):

@@ -16,7 +16,7 @@ from threading import Event, Lock, Semaphore
 
 from ..bundled import list_project_files, shipped_notebooks
 from ..exercise import EXPECTED_NO_ERROR, Verdict
-from .conditions import CONDITIONS, INSTALL, USE_IDLE_MACHINE
+from .conditions import CONDITIONS, INSTALL, USE_IDLE_MACHINE, find_condition
 from .judge import MAX_FILE_BYTES, MAX_TEXT_LENGTH, SetupFailed, Stopped
 from .packages import Package
 from .project import PACKAGE, PROJECT, Part, list_parts
@@ -74,7 +74,8 @@ class ProjectJudge:
                 with self._occupy(self._num_threads):
                     results |= self._run(package, part, failed)
             verdicts |= results
-            notes += [f"{OPEN_NOTE}{part.title}: {doubt}" for doubt in drop_repeats(_iter_doubts(results.values()))]
+            doubts = drop_repeats(find_condition(verdict.yours, PROJECT_CONDITIONS) for verdict in results.values())
+            notes += [f"{OPEN_NOTE}{part.title}: {doubt}" for doubt in doubts if doubt]
         return GradedNotebook(PROJECT, to_printable(package.name), verdicts, notes)
 
     @contextmanager
@@ -142,12 +143,3 @@ def _parse_verdict(error: str) -> Verdict:
         expected, yours, hint = (text[:MAX_TEXT_LENGTH] for text in match.groups())
         return Verdict(False, expected, yours, hint)
     return Verdict(False, EXPECTED_NO_ERROR, error[:MAX_TEXT_LENGTH], tried=not error.startswith(NOT_ATTEMPTED))
-
-
-def _iter_doubts(verdicts: Iterable[Verdict]) -> Iterator[str]:
-    """Yield a cause and its remedy for each test that the grader's conditions may have failed."""
-    for verdict in verdicts:
-        for pattern, advice in PROJECT_CONDITIONS.items():
-            if match := re.search(pattern, verdict.yours):
-                yield f"{match[0].rstrip('.')}. {advice}"
-                break

@@ -20,7 +20,7 @@ from typing import Any
 lazy from unittest.mock import MagicMock
 
 from ..lesson import Lesson
-from .conditions import LIBRARY_NAME, NO_COLAB, NO_HOST, NO_INPUT, SHORTAGES
+from .conditions import LIBRARY_NAME, NO_COLAB, NO_HOST, NO_INPUT, SHORTAGES, find_condition
 
 MAX_PROMPTS = 100  # In one statement.
 EVALUATORS = {"get_ipython", "eval", "exec"}  # They run code that is a string. Magic commands call the first.
@@ -168,7 +168,7 @@ def _find_shortage(code: CodeType, error: BaseException | None) -> str:
     text = _describe(error)
     if error is None or re.search(LIBRARY_NAME, text):  # In another release's notebook, any exercise can differ.
         return ""
-    if any(re.search(pattern, text) for pattern in SHORTAGES):
+    if find_condition(text, SHORTAGES):
         return text
     is_on_colab = any(isinstance(constant, str) and constant.startswith("/content") for constant in code.co_consts)
     return NO_HOST if is_on_colab or "cuda" in code.co_names else ""
