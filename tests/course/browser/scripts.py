@@ -102,7 +102,7 @@ BROKEN_FORMULAS = r"""selector => [...document.querySelectorAll(selector)].flatM
 })"""
 
 TEXT_COLORS = """figure => {
-  const opaque = color => !/^transparent$|, 0\\)$|^none$/.test(color), found = new Set();
+  const opaque = color => !/^transparent$|^rgba\\(.*, 0\\)$|^none$/.test(color), found = new Set();
   for (const label of figure.querySelectorAll('svg text, .minilayup-words, label, b')) {
     if (!label.textContent.trim() || getComputedStyle(label).visibility === 'hidden') continue;
     const style = getComputedStyle(label), drawn = label.closest('svg'), foreground = drawn ? style.fill : style.color;

@@ -67,15 +67,6 @@ def test_predictions_and_controls_work_with_keyboard(gallery: Notebook) -> None:
     assert gallery.find_unnamed_controls() == []
 
 
-@pytest.mark.exhaustive
-def test_invalid_state_line_displays_error(gallery: Notebook) -> None:
-    for figure in gallery.browser_figures:
-        figure.locator(STATE_LINE).fill("Something else=1")
-        figure.locator(STATE_LINE).press("Enter")
-        assert "Something" in figure.locator(STATUS).inner_text()
-        figure.get_by_role("button", name="Reset").press("Enter")
-
-
 def test_figure_keeps_plain_keys_and_leaves_shortcuts_to_jupyterlab(gallery: Notebook) -> None:
     figure = gallery.browser_figures[FIGURES.index("Ink")]
     figure.locator(STATE_LINE).fill("Ink draw=2")
@@ -91,13 +82,18 @@ def test_figure_keeps_plain_keys_and_leaves_shortcuts_to_jupyterlab(gallery: Not
         assert gallery.find_commands(figure.locator(STATE_LINE), key) == [], key
 
 
-@pytest.mark.parametrize("theme", ["Light", "Dark"])
-def test_text_has_contrast_in_both_themes(gallery: Notebook, theme: str) -> None:
+def find_low_contrast(gallery: Notebook, theme: str) -> list[tuple[str, str]]:
+    """Return the (text, background) color pairs that are hard to read in a theme."""
     gallery.set_theme(theme)
     try:
-        assert [pair for pair in gallery.get_text_colors() if contrast(*pair) < 4.5] == []
+        return [pair for pair in gallery.get_text_colors() if contrast(*pair) < 4.5]
     finally:
         gallery.set_theme("Light")
+
+
+@pytest.mark.parametrize("theme", ["Light", "Dark"])
+def test_text_has_contrast_in_both_themes(gallery: Notebook, theme: str) -> None:
+    assert find_low_contrast(gallery, theme) == []
 
 
 def test_nothing_is_clipped_at_400_percent_zoom(gallery: Notebook) -> None:
@@ -106,3 +102,15 @@ def test_nothing_is_clipped_at_400_percent_zoom(gallery: Notebook) -> None:
         assert gallery.find_clipped_elements() == []
     finally:
         gallery.resize(1280, 900)
+
+
+@pytest.mark.exhaustive
+def test_invalid_state_line_displays_error_and_reset_figures_have_contrast(gallery: Notebook) -> None:
+    """This test comes last, so that the other tests see the same figures whether or not it runs."""
+    for figure in gallery.browser_figures:
+        figure.locator(STATE_LINE).fill("Something else=1")
+        figure.locator(STATE_LINE).press("Enter")
+        assert "Something" in figure.locator(STATUS).inner_text()
+        figure.get_by_role("button", name="Reset").press("Enter")
+    for theme in ("Light", "Dark"):
+        assert find_low_contrast(gallery, theme) == [], theme

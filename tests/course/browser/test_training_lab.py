@@ -169,6 +169,8 @@ display(box, HTML(f"<img src='{image}'>{shapes}"))
 INJECT_FAULTS = """figure => {
   figure.querySelector('b').style.color = 'silver';
   figure.insertAdjacentHTML('beforeend', '<div style="width: 2000px">wide</div>');
+  figure.insertAdjacentHTML('beforeend', `<svg height="30"><rect width="90" height="30" fill="#800000"></rect>
+    <text x="9" y="20" fill="#000">dark</text></svg>`);
   console.error('a widget complains');
 }"""
 
@@ -194,6 +196,7 @@ def test_checks_detect_injected_faults(context, lab: Lab) -> None:
         assert all(contrast(*pair) >= 4.5 for pair in faulty.get_text_colors())
         assert faulty.find_clipped_elements() == []
         figure.evaluate(INJECT_FAULTS)
-        assert any(contrast(*pair) < 4.5 for pair in faulty.get_text_colors())
+        low_contrast = {pair for pair in faulty.get_text_colors() if contrast(*pair) < 4.5}
+        assert low_contrast == {("#c0c0c0", "#ffffff"), ("#000000", "#800000")}
         assert len(faulty.find_clipped_elements()) == 1
         assert any("a widget complains" in text for text in faulty.console_errors)
