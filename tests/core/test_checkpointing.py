@@ -3,6 +3,7 @@
 import itertools
 import threading
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from minilayup import core
+from minilayup.core.checkpointing import RewindGuard
 
 
 @every_method
@@ -36,6 +38,18 @@ def test_late_checkpointing_is_an_error_before_any_wrong_mask(calls, use_reentra
     with pytest.raises(RuntimeError, match=r"Activation checkpointing .* preserve_rng_state=False"):
         core.train(make_model(), recorder, make_batches(), method, workers=workers)
     assert recorder.count_pairs() == (0, 0)
+
+
+@reentrant_or_not
+def test_rejected_recomputation_never_sets_the_rng(use_reentrant, monkeypatch):
+    """Even a state that was current a moment ago is a rewind if another thread has drawn numbers since."""
+    generator = Mock(wraps=torch.default_generator)
+    monkeypatch.setattr(torch.random, "default_generator", generator)
+    value = checkpoint(F.dropout, torch.ones(8, requires_grad=True), use_reentrant=use_reentrant).sum()
+    with pytest.raises(RuntimeError, match="about to rewind the RNG"), RewindGuard(value.device):
+        value.backward()
+    generator.get_state.assert_called()
+    generator.set_state.assert_not_called()
 
 
 @reentrant_or_not
