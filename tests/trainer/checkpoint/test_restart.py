@@ -176,10 +176,12 @@ def test_older_checkpoint_is_compared_by_its_description(path):
 
 
 def test_schedule_that_is_random_or_changed_by_training_is_no_edit(path):
+    noise = random.Random(0)  # The second run continues the sequence, so it gets other values.
+
     def run_script():
         factor = [1.0]
         restart(path, schedule=lambda seen: factor[0], on_evaluation=lambda *_: factor.insert(0, 0.5))
-        restart(path.with_name("random.pt"), schedule=lambda seen: random.SystemRandom().uniform(0.9, 1))
+        restart(path.with_name("random.pt"), schedule=lambda seen: noise.uniform(0.9, 1))
 
     run_script()
     run_script()
