@@ -119,9 +119,9 @@ def test_interrupted_script_leaves_no_process(tmp_path: Path) -> None:
     assert process.stdout.readline() == "cached\n"
     os.kill(process.pid, signal.SIGINT)
     output, errors = process.communicate(timeout=60)  # Returns only when no process holds the pipes open.
-    assert process.returncode != 0
+    assert process.returncode == -signal.SIGINT  # Python exits like this only after an uncaught KeyboardInterrupt.
     assert "done" not in output
-    assert errors.rstrip().endswith("KeyboardInterrupt")
+    assert "KeyboardInterrupt" in errors.splitlines()  # If pickle was interrupted, its notes follow that line.
     assert "resource_tracker" not in errors
     assert 1 <= len(list((tmp_path / "cache").iterdir())) < 300
 
