@@ -114,7 +114,7 @@ def _on_set_rng_state(code: CodeType, offset: int) -> None:
     if not getattr(_thread, "is_guarded", False) or not _is_checkpointing(torch._C._current_autograd_node()):
         return
     error = sys.exception()
-    if error is not None and error.args == (LATE_MESSAGE,):
+    if isinstance(error, RuntimeError) and str(error) == LATE_MESSAGE:
         raise error  # PyTorch is cleaning up after a rejection. Restoring the RNG could undo another thread's draws.
 
     arguments = sys._getframe(1).f_locals  # Those of set_rng_state, whose first one is the new state.
