@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -121,7 +122,8 @@ def test_interrupted_script_leaves_no_process(tmp_path: Path) -> None:
     output, errors = process.communicate(timeout=60)  # Returns only when no process holds the pipes open.
     assert process.returncode == -signal.SIGINT  # Python exits like this only after an uncaught KeyboardInterrupt.
     assert "done" not in output
-    assert "KeyboardInterrupt" in errors.splitlines()  # If pickle was interrupted, its notes follow that line.
+    # If pickle was interrupted, its notes follow the exception.
+    assert re.search(r"\nKeyboardInterrupt(\nwhen serializing .*)*$", errors.rstrip()), errors
     assert "resource_tracker" not in errors
     assert 1 <= len(list((tmp_path / "cache").iterdir())) < 300
 
