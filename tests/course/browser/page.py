@@ -7,6 +7,7 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
+from colors import contrast
 
 from tests.course.browser.lab import TIMEOUT, Lab
 from tests.course.browser.scripts import (
@@ -199,10 +200,15 @@ class Notebook:
         """Return the parts of figures that overflow the output area or are too narrow to use."""
         return [fault for figure in [*self.figures, *self.browser_figures] for fault in figure.evaluate(CLIPPED)]
 
-    def get_text_colors(self) -> list[tuple[str, str]]:
-        """Return the (text, background) color pairs of all figures as "#rrggbb"."""
-        pairs = [pair for figure in [*self.figures, *self.browser_figures] for pair in figure.evaluate(TEXT_COLORS)]
-        return [(_to_hex(text), _to_hex(background)) for text, background in pairs]
+    def find_low_contrast(self, theme: str) -> set[tuple[str, str]]:
+        """Return the figures' (text, background) color pairs that are hard to read in a theme, as "#rrggbb"."""
+        self.set_theme(theme)
+        try:
+            pairs = [pair for figure in [*self.figures, *self.browser_figures] for pair in figure.evaluate(TEXT_COLORS)]
+        finally:
+            self.set_theme("Light")
+        colors = {(_to_hex(text), _to_hex(background)) for text, background in pairs}
+        return {pair for pair in colors if contrast(*pair) < 4.5}
 
     def _query_accessibility(self, element: Any, whole: bool = False) -> list[dict[str, Any]]:
         """Return an element's node in the accessibility tree, or its entire subtree."""

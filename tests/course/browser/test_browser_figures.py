@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from colors import contrast
 
 from minilayup.course.figures import LIVING
 from tests.course.browser.lab import Lab
@@ -82,18 +81,9 @@ def test_figure_keeps_plain_keys_and_leaves_shortcuts_to_jupyterlab(gallery: Not
         assert gallery.find_commands(figure.locator(STATE_LINE), key) == [], key
 
 
-def find_low_contrast(gallery: Notebook, theme: str) -> list[tuple[str, str]]:
-    """Return the (text, background) color pairs that are hard to read in a theme."""
-    gallery.set_theme(theme)
-    try:
-        return [pair for pair in gallery.get_text_colors() if contrast(*pair) < 4.5]
-    finally:
-        gallery.set_theme("Light")
-
-
 @pytest.mark.parametrize("theme", ["Light", "Dark"])
 def test_text_has_contrast_in_both_themes(gallery: Notebook, theme: str) -> None:
-    assert find_low_contrast(gallery, theme) == []
+    assert gallery.find_low_contrast(theme) == set()
 
 
 def test_nothing_is_clipped_at_400_percent_zoom(gallery: Notebook) -> None:
@@ -113,4 +103,4 @@ def test_invalid_state_line_displays_error_and_reset_figures_have_contrast(galle
         assert "Something" in figure.locator(STATUS).inner_text()
         figure.get_by_role("button", name="Reset").press("Enter")
     for theme in ("Light", "Dark"):
-        assert find_low_contrast(gallery, theme) == [], theme
+        assert gallery.find_low_contrast(theme) == set(), theme

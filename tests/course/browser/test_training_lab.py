@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from colors import contrast
 
 from tests.course.browser.controls import enter, find_dead_shortcuts, train, use_widget
 from tests.course.browser.lab import Lab
@@ -50,11 +49,7 @@ def test_training_lab_follows_its_sliders_and_keeps_earlier_runs(notebook: Noteb
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("theme", ["Light", "Dark"])
 def test_text_has_contrast_in_both_themes(notebook: Notebook, theme: str) -> None:
-    notebook.set_theme(theme)
-    try:
-        assert {pair for pair in notebook.get_text_colors() if contrast(*pair) < 4.5} == set()
-    finally:
-        notebook.set_theme("Light")
+    assert notebook.find_low_contrast(theme) == set()
 
 
 def test_double_click_trains_once_and_shortcuts_still_work(notebook: Notebook) -> None:
@@ -193,10 +188,9 @@ def test_checks_detect_injected_faults(context, lab: Lab) -> None:
         faulty.page.wait_for_function("() => minilayupTest.errors.join().includes('one is too many')")
         assert any("one is too many" in text for text in faulty.find_kernel_errors())
 
-        assert all(contrast(*pair) >= 4.5 for pair in faulty.get_text_colors())
+        assert faulty.find_low_contrast("Light") == set()
         assert faulty.find_clipped_elements() == []
         figure.evaluate(INJECT_FAULTS)
-        low_contrast = {pair for pair in faulty.get_text_colors() if contrast(*pair) < 4.5}
-        assert low_contrast == {("#c0c0c0", "#ffffff"), ("#000000", "#800000")}
+        assert faulty.find_low_contrast("Light") == {("#c0c0c0", "#ffffff"), ("#000000", "#800000")}
         assert len(faulty.find_clipped_elements()) == 1
         assert any("a widget complains" in text for text in faulty.console_errors)
