@@ -5,10 +5,13 @@
 // that events, stream waits and host synchronization establish. Conflicting accesses without such an order are a race,
 // even if the result was correct. Reusing memory that another stream may still access is a hazard.
 //
+// graphs.h adds the capture and replay of graphs.
+//
 // Not simulated: speed, concurrent kernels, cuDNN and NCCL.
 
-// These three headers replace torch/extension.h, which would also compile the unused C++ frontend.
+// These headers replace torch/extension.h, which would also compile the unused C++ frontend.
 #include <ATen/ATen.h>
+#include <torch/csrc/Exceptions.h>
 #include <torch/csrc/utils/pybind.h>
 #include <torch/library.h>
 
@@ -17,6 +20,7 @@
 #include <ATen/autocast_mode.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
 #include <ATen/native/Resize.h>
+#include <c10/core/CPUAllocator.h>
 #include <c10/core/Event.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <c10/util/irange.h>
@@ -52,6 +56,10 @@ struct Block {
   std::set<int64_t> recorded{};                 // streams passed to record_stream; reuse waits for them too
   int file = -1;                                // file descriptor through which other processes map the block
   bool opened = false;                          // whether another process owns the block
+  uint64_t capture = 0;                         // the capture that allocated the block from its pool, if any
+  int graphs = 0;                               // the number of graphs that use the block
+  bool is_freed = false;                        // whether only graphs still use the block
+  c10::Storage shadow{};                        // the contents that captured kernels see, until a kernel really runs
 };
 
 struct Freed { std::string tag; std::map<int64_t, Access> uses; };
@@ -146,14 +154,16 @@ uint64_t launch(const c10::Stream& stream, const std::string& operation, const s
     for (auto& t : reads) look(t, false);
     for (auto& t : writes) look(t, true);
   }
-  for (auto& t : reads) if (auto* block = block_of(t)) block->reads[me] = {now, operation};
-  for (auto& t : writes) if (auto* block = block_of(t)) block->writes[me] = {now, operation};
+  for (auto& t : reads) if (auto* block = block_of(t)) block->reads[me] = {now, operation}, block->shadow = {};
+  for (auto& t : writes) if (auto* block = block_of(t)) block->writes[me] = {now, operation}, block->shadow = {};
   if (waits) {
     host_knows(clock);
     if (g_watching) g_waits[operation + " on " + name_of(me)]++;
   }
   return now;
 }
+
+#include "graphs.h"
 
 // ---------------------------------------------------------------- devices, streams, events
 thread_local int t_device = 0;
@@ -164,6 +174,7 @@ struct Event {
   Clock clock;
   std::chrono::steady_clock::time_point at;
   bool asked = false;
+  uint64_t capture = 0;  // the capture during which it was recorded, if any
 };
 
 struct Guard final : c10::impl::DeviceGuardImplInterface {
@@ -200,16 +211,19 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   void record(void** event, const c10::Stream& s, const c10::DeviceIndex, const c10::EventFlag) const override {
     if (!*event) *event = new Event;
     Lock lock(g_mutex);
-    *static_cast<Event*>(*event) = {clock_of(key_of(s)), std::chrono::steady_clock::now()};
+    auto* capture = capture_on(s);
+    *static_cast<Event*>(*event) = {clock_of(key_of(s)), std::chrono::steady_clock::now(), false, capture ? capture->id : 0};
   }
   void block(void* event, const c10::Stream& s) const override {
     Lock lock(g_mutex);
-    if (event) join(g_streams[key_of(s)], static_cast<Event*>(event)->clock);
+    if (!event || wait_in_capture(s, static_cast<Event*>(event)->capture)) return;
+    join(g_streams[key_of(s)], static_cast<Event*>(event)->clock);
   }
   bool queryEvent(void* event) const override {  // the first query of a pending event returns false
     if (!event) return true;
+    forbid_in_capture("querying an event");
     Lock lock(g_mutex);
-    auto& [clock, at, asked] = *static_cast<Event*>(event);
+    auto& [clock, at, asked, capture] = *static_cast<Event*>(event);
     bool known = std::all_of(clock.begin(), clock.end(), [](auto& done) { return g_host[done.first] >= done.second; });
     if (asked) host_knows(clock);
     return std::exchange(asked, true) || known;
@@ -217,6 +231,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   void synchronizeEvent(void* event) const override {
     Lock lock(g_mutex);
     if (!event) return;
+    forbid_in_capture("synchronizing with an event");
     host_knows(static_cast<Event*>(event)->clock);
     if (g_watching) g_waits["an event"]++;
   }
@@ -226,12 +241,15 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     return std::chrono::duration<double, std::milli>(between).count();
   }
   bool queryStream(const c10::Stream&) const override { return true; }
+  bool isStreamCapturing(const c10::Stream& s) const override { return capture_on(s); }
   void synchronizeStream(const c10::Stream& s) const override {
+    forbid_in_capture("synchronizing with a stream", capture_on(s));
     Lock lock(g_mutex);
     host_knows(g_streams[key_of(s)]);
     if (g_watching) g_waits["all of " + name_of(key_of(s))]++;
   }
   void synchronizeDevice(const c10::DeviceIndex d) const override {
+    forbid_in_capture("synchronizing with a device");
     Lock lock(g_mutex);
     for (auto& [stream, clock] : g_streams) if (stream / STREAMS == d) host_knows(clock);
     if (g_watching) g_waits["all of device " + std::to_string(int(d))]++;
@@ -277,12 +295,8 @@ void unmap(void* base, const Block& block) {  // the caller holds the lock
   }
 }
 
-void release(void* base) {
-  if (!base) return;
-  Lock lock(g_mutex);
-  auto found = g_blocks.find(base);
-  auto block = found->second;
-  g_blocks.erase(found);
+void free_block(void* base) {  // the caller holds the lock
+  auto block = std::move(g_blocks.extract(base).mapped());
   if (block.opened) openers(base, block.size)--;
   else {
     g_allocated[block.device] -= block.size;
@@ -290,6 +304,15 @@ void release(void* base) {
       if (openers(base, block.size) > 0) g_never_closed += block.size;
       close(block.file);
     }
+  }
+  unmap(base, block);
+}
+
+void release(void* base) {
+  if (!base) return;
+  Lock lock(g_mutex);
+  auto& block = g_blocks.at(base);
+  if (!block.opened && !block.capture) {  // eager allocations never reuse the memory of a graph's pool
     Freed freed{tag_of(block.tag), {}};
     for (auto* uses : {&block.reads, &block.writes})
       for (auto& [stream, access] : *uses)
@@ -297,7 +320,9 @@ void release(void* base) {
           freed.uses[stream] = access;
     if (g_watching && !freed.uses.empty()) g_freed[block.stream].push_back(freed);
   }
-  unmap(base, block);
+  block.is_freed = true;
+  block.shadow = {};
+  if (!block.graphs) free_block(base);
 }
 
 struct Allocator final : c10::Allocator {
@@ -307,20 +332,27 @@ struct Allocator final : c10::Allocator {
     Lock lock(g_mutex);
     void* base = map_zeros(size);
     if (base == MAP_FAILED) throw std::bad_alloc();
-    auto& clock = clock_of(me);
-    for (auto& freed : g_freed[me])  // the allocating stream may reuse freed memory immediately
-      for (auto& [other, access] : freed.uses)
-        if (!follows(clock, other, access.number))
-          g_hazards[freed.tag + " | last used by " + access.operation + " on " + name_of(other) +
-                    ", its memory used anew on " + name_of(me)]++;
-    g_freed[me].clear();
     g_blocks[base] = Block{t_device, me, size, ""};
+    if (auto* capture = capture_on(guard.getStream(device))) g_blocks[base].capture = capture->id;
+    else {
+      auto& clock = clock_of(me);
+      for (auto& freed : g_freed[me])  // the allocating stream may reuse freed memory immediately
+        for (auto& [other, access] : freed.uses)
+          if (!follows(clock, other, access.number))
+            g_hazards[freed.tag + " | last used by " + access.operation + " on " + name_of(other) +
+                      ", its memory used anew on " + name_of(me)]++;
+      g_freed[me].clear();
+    }
     g_allocated[t_device] += size;
     g_most[t_device] = std::max(g_most[t_device], g_allocated[t_device]);
     return {base, base, &release, device};
   }
   c10::DeleterFnPtr raw_deleter() const override { return &release; }
-  void copy_data(void* to, const void* from, std::size_t size) const override { std::memcpy(to, from, size); }
+  void copy_data(void* to, const void* from, std::size_t size) const override {
+    std::memcpy(to, from, size);
+    Lock lock(g_mutex);
+    g_blocks.at(to).capture = 0;  // a copy on write holds real values, which a capture must not replace with NaN
+  }
 };
 Allocator g_allocator;
 
@@ -384,14 +416,10 @@ bool is_pinned(const at::Tensor& t) {
 }
 
 // ---------------------------------------------------------------- operators: CPU kernels on the same memory
-at::Tensor on_cpu(const at::Tensor& t) {  // Return a CPU tensor that aliases the same memory.
-  if (t.device().type() != TYPE) return t;
-  c10::Storage storage(c10::Storage::use_byte_size_t(), t.storage().nbytes(),
-                       c10::DataPtr(address(t), c10::Device(c10::kCPU)), nullptr, false);
-  auto same = at::detail::make_tensor<c10::TensorImpl>(std::move(storage), c10::DispatchKeySet(c10::DispatchKey::CPU), t.dtype());
-  same.unsafeGetTensorImpl()->set_sizes_and_strides(t.sizes(), t.strides(), t.storage_offset());
-  if (t.unsafeGetTensorImpl()->is_wrapped_number()) same.unsafeGetTensorImpl()->set_wrapped_number(true);
-  return same;
+// Return a CPU tensor that aliases the same memory, or its shadow during a capture.
+at::Tensor on_cpu(const at::Tensor& t) {
+  if (!t.defined() || t.device().type() != TYPE) return t;
+  return capture_on(guard.getStream(t.device())) ? shadow_of(t) : alias_of(t);
 }
 
 struct OnDevice {
@@ -438,6 +466,80 @@ template <typename F> void change_tensors(c10::IValue& value, F&& f) {
   }
 }
 
+// Run an operator's CPU kernel. Random numbers come from `generator`, unless the call has its own and `replaces` is false.
+void run_on_cpu(const c10::OperatorHandle& operation, torch::jit::Stack* stack, const std::optional<at::Generator>& generator,
+                bool replaces = false) {
+  const auto& schema = operation.schema();
+  auto* arguments = stack->data() + stack->size() - schema.arguments().size();
+  if (generator && schema.name() == "aten::native_dropout" && (arguments[2].isNone() || arguments[2].toBool())) {
+    auto x = arguments[0].toTensor();  // As the CPU kernel, which takes no generator.
+    auto keep = 1 - arguments[1].toDouble();
+    auto mask = at::empty_like(x, at::kBool, at::MemoryFormat::Contiguous).bernoulli_(keep, generator);
+    torch::jit::drop(*stack, 3);
+    torch::jit::push(*stack, x.mul(mask).mul_(keep == 0 ? 0 : 1 / keep), mask);
+    return;
+  }
+  if (auto index = generator ? schema.argumentIndexWithName("generator") : std::nullopt)
+    if (replaces || arguments[*index].isNone()) arguments[*index] = *generator;
+  operation.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
+}
+
+bool is_out(const c10::Argument& parameter) {
+  return parameter.kwarg_only() && parameter.alias_info() && parameter.alias_info()->isWrite();
+}
+
+// Raise if the operator's CUDA kernel would synchronize with the host.
+void check_capturable(const c10::OperatorHandle& operation, c10::ArrayRef<c10::IValue> arguments, Capture* capture) {
+  const auto& name = operation.schema().name();
+  if (operation.hasTag(at::Tag::data_dependent_output)) forbid_in_capture(name + " reads a value on the host", capture);
+  bool is_dynamic = operation.hasTag(at::Tag::dynamic_output_shape);
+  if (name == "aten::repeat_interleave") is_dynamic = arguments.back().isNone();  // output_size
+  if (INDEXED.count(name)) {
+    int indices = 0, masks = 0;
+    each_tensor(arguments[1], [&](const at::Tensor& t) {
+      if (t.is_cpu() && t.dim() > 0) forbid_in_capture(name + " copies indices from the host", capture);
+      indices++;
+      masks += t.scalar_type() == at::kBool || t.scalar_type() == at::kByte;
+    });
+    bool is_masked_fill = name.ends_with("_") && indices == 1 && arguments[2].toTensor().numel() == 1 && !arguments[3].toBool();
+    is_dynamic = masks && !is_masked_fill;
+  }
+  if (is_dynamic) forbid_in_capture(name + " needs a shape that depends on data", capture);
+}
+
+// Return arguments that no later change affects: fixed addresses for device tensors, and copies of host scalars.
+torch::jit::Stack freeze(c10::ArrayRef<c10::IValue> arguments) {
+  auto frozen = arguments.vec();
+  for (auto& value : frozen) {
+    if (value.isDevice()) value = c10::Device(c10::kCPU);
+    change_tensors(value, [](const at::Tensor& t) {
+      if (!t.defined() || !t.is_cpu()) return alias_of(t);
+      auto copy = alias_of(t).clone();
+      if (t.unsafeGetTensorImpl()->is_wrapped_number()) copy.unsafeGetTensorImpl()->set_wrapped_number(true);
+      return copy;
+    });
+  }
+  return frozen;
+}
+
+// Return a function that repeats an operator. `targets` has the destination of each out= argument and then of each
+// result, or an undefined tensor for a result that aliases an argument.
+Repeat repeat_operator(c10::OperatorHandle operation, torch::jit::Stack arguments, std::optional<at::Generator> generator, Tensors targets) {
+  return [=](const Tensors&, const Tensors&) {
+    auto stack = arguments;
+    Tensors results;
+    for (auto i : c10::irange(stack.size()))
+      if (is_out(operation.schema().arguments()[i]))
+        change_tensors(stack[i], [&](const at::Tensor& t) {
+          return t.defined() ? results.emplace_back(at::empty_strided(t.sizes(), t.strides(), t.options())) : t;
+        });
+    run_on_cpu(operation, &stack, generator);
+    for (auto& value : stack) each_tensor(value, [&](const at::Tensor& t) { results.push_back(t); });
+    TORCH_CHECK(results.size() == targets.size(), operation.schema().name(), " has other results than during capture");
+    for (auto i : c10::irange(targets.size())) if (targets[i].defined()) targets[i].copy_(results[i]);
+  };
+}
+
 void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::jit::Stack* stack) {
   const auto& schema = operation.schema();
   const auto& parameters = schema.arguments();
@@ -463,6 +565,13 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
     if ((alias && alias->isWrite()) || parameters[i].name().starts_with("running_")) each_tensor((*stack)[begin + i], unshare);
   }
 
+  auto* capture = recording(guard.getStream(*device));
+  torch::jit::Stack frozen;
+  if (capture) {
+    check_capturable(operation, torch::jit::last(*stack, given), capture);
+    frozen = freeze(torch::jit::last(*stack, given));
+  }
+
   std::vector<at::Tensor> ours, cpus, reads, writes;
   std::vector<std::pair<at::Tensor, at::Tensor>> outs;  // out= arguments, which the kernel may resize
   std::map<size_t, at::Tensor> original;
@@ -475,7 +584,7 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
     change_tensors(value, [&](const at::Tensor& t) -> at::Tensor {
       if (!t.defined() || t.device().type() != TYPE) return t;
       if (write) writes.push_back(t);
-      if (write && parameters[i].kwarg_only()) {
+      if (is_out(parameters[i])) {
         outs.emplace_back(t, at::empty_strided(t.sizes(), t.strides(), t.options().device(at::kCPU)));
         return outs.back().second;
       }
@@ -485,7 +594,10 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
       return cpus.back();
     });
   }
-  operation.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
+  bool is_random = operation.hasTag(at::Tag::nondeterministic_seeded);
+  auto generator = is_random ? generator_of(device->index()) : std::nullopt;
+  if (capture && is_random) run_on_cpu(operation, stack, at::detail::createCPUGenerator(), true);  // advances no generator
+  else run_on_cpu(operation, stack, generator);
 
   // A result is an input tensor, a view of one, or a new tensor. Creating a view launches no kernel.
   bool launches = schema.returns().empty(), waits = false;
@@ -496,12 +608,15 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
     to.unsafeGetTensorImpl()->set_storage_keep_dtype(larger.storage());
     to.unsafeGetTensorImpl()->set_sizes_and_strides(larger.sizes(), larger.strides(), 0);
   }
+  Tensors targets;
+  if (capture) for (auto& [to, from] : outs) targets.push_back(alias_of(to));
   auto first = stack->size() - schema.returns().size();
   for (auto k : c10::irange(schema.returns().size())) {
     auto& value = (*stack)[first + k];
     auto* alias = schema.returns()[k].alias_info();
     if (!value.isTensor() && !value.isTensorList()) launches = waits = true;  // a scalar result blocks the host
     change_tensors(value, [&](const at::Tensor& t) -> at::Tensor {
+      if (capture && t.defined()) targets.emplace_back();
       if (!t.defined() || t.device().type() != c10::kCPU) return t;
       if (alias && alias->isWrite())
         for (auto& [i, tensor] : original)
@@ -511,10 +626,14 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
           return view_of(ours[i], t);
       launches = true;
       writes.push_back(moved(t, device->index()));
+      if (capture) targets.back() = alias_of(writes.back());
       return writes.back();
     });
   }
-  if (launches) launch(guard.getStream(*device), schema.name(), reads, writes, waits);
+  if (!launches) return;
+  if (!capture) launch(guard.getStream(*device), schema.name(), reads, writes, waits);
+  else if (!operation.hasTag(at::Tag::inplace_view))
+    record_kernel(*capture, schema.name(), reads, writes, repeat_operator(operation, frozen, generator, targets));
 }
 
 at::Tensor empty(c10::SymIntArrayRef size, std::optional<at::ScalarType> type, std::optional<at::Layout>,
@@ -530,8 +649,26 @@ at::Tensor empty_strided(c10::SymIntArrayRef size, c10::SymIntArrayRef stride, s
                                            c10::DispatchKeySet(KEY), c10::dtype_or_default(type));
 }
 
+void record_copy(Capture& capture, const at::Tensor& from, const at::Tensor& to, bool non_blocking) {
+  if (to.is_cpu()) forbid_in_capture("a copy to the host", &capture);
+  if (from.is_cpu()) {
+    TORCH_CHECK(is_pinned(from), "Cannot copy between CPU and CUDA tensors during CUDA graph capture unless the CPU tensor is pinned: ",
+                "operation not permitted when stream is capturing");
+    if (!non_blocking) forbid_in_capture("a blocking copy from the host", &capture);
+  } else if (from.device() != to.device()) forbid_in_capture("a copy to another GPU", &capture);
+  unshare(to);
+  on_cpu(to).copy_(on_cpu(from));
+  record_kernel(capture, from.is_cpu() ? "copy from the host" : "copy", {from}, {to},
+                [](const Tensors& reads, const Tensors& writes) { writes[0].copy_(reads[0]); });
+}
+
 at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_blocking) {
   bool here = from.device().type() == TYPE, there = to.device().type() == TYPE;
+  for (auto* t : {&from, &to})
+    if (auto* capture = t->device().type() == TYPE ? recording(guard.getStream(t->device())) : nullptr) {
+      record_copy(*capture, from, to, non_blocking);
+      return to;
+    }
   if (here && !there && non_blocking && is_pinned(to) && to.is_contiguous() && to.dtype() == from.dtype()) {
     auto stream = guard.getStream(from.device());
     auto numbers = on_cpu(from).contiguous();
@@ -578,35 +715,48 @@ at::Tensor& set_storage(at::Tensor& t, at::Storage storage, c10::SymInt offset, 
   return t;
 }
 
+// Launch or record a function of CPU tensors that returns new tensors, and return those on the first input's device.
+Tensors run_kernel(const std::string& operation, const Tensors& inputs, std::function<Tensors(const Tensors&)> kernel) {
+  auto stream = guard.getStream(inputs[0].device());
+  auto* capture = recording(stream);
+  Tensors cpus;
+  for (auto& t : inputs) cpus.push_back(on_cpu(t));
+  auto results = kernel(cpus);
+  for (auto& t : results) if (t.defined()) t = moved(t, stream.device_index());
+  if (!capture) launch(stream, operation, inputs, results, false);
+  else record_kernel(*capture, operation, inputs, results, [=](const Tensors& reads, const Tensors& writes) {
+    auto values = kernel(reads);
+    for (auto i : c10::irange(writes.size())) if (writes[i].defined()) writes[i].copy_(values[i]);
+  });
+  return results;
+}
+
 // Convolutions use the CPU kernels for every combination of options.
 at::Tensor convolution(const at::Tensor& x, const at::Tensor& weight, const std::optional<at::Tensor>& bias,
                        c10::SymIntArrayRef stride, c10::SymIntArrayRef padding, c10::SymIntArrayRef dilation,
                        bool transposed, c10::SymIntArrayRef output_padding, c10::SymInt groups) {
   TORCH_CHECK(x.device() == weight.device(), "Expected all tensors to be on the same device, but found at least two devices, ",
               x.device(), " and ", weight.device(), "! (convolution)");
-  auto with = bias && bias->defined() ? std::optional<at::Tensor>(on_cpu(*bias)) : std::nullopt;
-  auto y = moved(at::convolution_symint(on_cpu(x), on_cpu(weight), with, stride, padding, dilation, transposed,
-                                        output_padding, groups), x.device().index());
-  launch(guard.getStream(x.device()), "convolution", {x, weight, with ? *bias : weight}, {y}, false);
-  return y;
+  auto kernel = [=, stride = stride.vec(), padding = padding.vec(), dilation = dilation.vec(),
+                 output_padding = output_padding.vec()](const Tensors& in) -> Tensors {
+    return {at::convolution_symint(in[0], in[1], in[2], stride, padding, dilation, transposed, output_padding, groups)};
+  };
+  return run_kernel("convolution", {x, weight, bias.value_or(at::Tensor())}, kernel)[0];
 }
 
 std::tuple<at::Tensor, at::Tensor, at::Tensor> convolution_backward(
     const at::Tensor& gradient, const at::Tensor& x, const at::Tensor& weight, c10::SymIntArrayRef stride,
     c10::SymIntArrayRef padding, c10::SymIntArrayRef dilation, bool transposed, c10::SymIntArrayRef output_padding,
     c10::SymInt groups, std::array<bool, 3> wanted) {
-  std::vector<c10::SymInt> bias{gradient.sym_size(1)};
-  auto [dx, dw, db] = at::convolution_backward_symint(on_cpu(gradient), on_cpu(x), on_cpu(weight),
-      wanted[2] ? at::OptionalSymIntArrayRef(bias) : std::nullopt, stride, padding, dilation, transposed, output_padding, groups, wanted);
-  std::vector<at::Tensor> made;
-  auto here = [&](const at::Tensor& t) {
-    if (!t.defined()) return t;
-    made.push_back(moved(t, x.device().index()));
-    return made.back();
+  auto kernel = [=, stride = stride.vec(), padding = padding.vec(), dilation = dilation.vec(),
+                 output_padding = output_padding.vec()](const Tensors& in) -> Tensors {
+    std::vector<c10::SymInt> bias{in[0].sym_size(1)};
+    auto [dx, dw, db] = at::convolution_backward_symint(in[0], in[1], in[2],
+        wanted[2] ? at::OptionalSymIntArrayRef(bias) : std::nullopt, stride, padding, dilation, transposed, output_padding, groups, wanted);
+    return {dx, dw, db};
   };
-  std::tuple<at::Tensor, at::Tensor, at::Tensor> all{here(dx), here(dw), here(db)};
-  launch(guard.getStream(x.device()), "convolution_backward", {gradient, x, weight}, made, false);
-  return all;
+  auto results = run_kernel("convolution_backward", {gradient, x, weight}, kernel);
+  return {results[0], results[1], results[2]};
 }
 
 struct Hooks final : at::PrivateUse1HooksInterface {
@@ -666,7 +816,18 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   m.def("current", [](int device) { return guard.getStream({TYPE, c10::DeviceIndex(device)}).id(); });
   m.def("set_current", [](int device, int64_t id) {
     return guard.exchangeStream(Guard::stream({TYPE, c10::DeviceIndex(device)}, id)).id(); });
-  m.def("synchronize", [](int device) { guard.synchronizeDevice(device); });
+  m.def("synchronize", torch::wrap_pybind_function([](int device) { guard.synchronizeDevice(device); }));
+  auto current = [](int device = -1) { return guard.getStream({TYPE, c10::DeviceIndex(device)}); };
+  pybind11::class_<Graph>(m, "Graph")
+      .def(pybind11::init<>())
+      .def("begin", torch::wrap_pybind_function([=](Graph& graph) { return graph.begin(current()); }))
+      .def("end", torch::wrap_pybind_function([=](Graph& graph) { graph.end(current()); }))
+      .def("replay", torch::wrap_pybind_function_no_gil([=](Graph& graph, int device) { graph.replay(current(device)); }))
+      .def("reset", &Graph::reset);
+  m.def("capture_id", [=](int device) {
+    return locked([&] { auto* capture = capture_on(current(device)); return capture ? capture->id : 0; }); });
+  m.def("graph_counts", [] { return std::map<std::string, uint64_t>{{"captures", g_captures}, {"replays", g_replays}}; });
+  m.def("set_generator", &set_generator);
   m.def("share", &share);
   m.def("open_shared", &open_shared);
   m.def("allocated", [=](int device) { return locked([&] { return g_allocated[device]; }); });

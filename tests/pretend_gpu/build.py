@@ -22,7 +22,7 @@ def main() -> None:
     import torch
 
     digest = hashlib.sha256("".join([torch.__version__, sys.version, sysconfig.get_platform()]).encode())
-    for source in (*sorted(PACKAGE.glob("*.py")), HERE / "backend.cpp", Path(__file__)):
+    for source in (*sorted(PACKAGE.glob("*.py")), HERE / "backend.cpp", HERE / "graphs.h", Path(__file__)):
         digest.update(source.read_bytes())
     folder = CACHE / f"pretend-gpu-{digest.hexdigest()[:16]}"
     if not folder.exists():

@@ -15,7 +15,7 @@ import torch
 import torch.distributed
 import torch.multiprocessing
 
-from . import backend
+from . import backend, graphs
 
 NAME = "pretend"
 KIND = 20  # c10::DeviceType::PrivateUse1
@@ -66,6 +66,7 @@ def _use_device(device):
 
 def _module() -> types.ModuleType:
     module = types.ModuleType(f"torch.{NAME}", "Simulated GPUs, with the functions of torch.cuda.")
+    generators = tuple(graphs.DefaultGenerator(index) for index in range(COUNT))
     functions = {
         "Stream": lambda device=None, priority=0: torch.Stream(device=torch.device(NAME, number(device))),
         "Event": _create_event,
@@ -87,17 +88,24 @@ def _module() -> types.ModuleType:
         "memory_allocated": lambda device=None: backend.allocated(number(device)),
         "max_memory_allocated": lambda device=None: backend.most_allocated(number(device)),
         "reset_peak_memory_stats": lambda device=None: backend.reset_most(number(device)),
-        # Random numbers come from the CPU generator.
-        "manual_seed": lambda seed: None,
-        "manual_seed_all": lambda seed: None,
-        "get_rng_state": lambda device=None: torch.default_generator.get_state(),
-        "set_rng_state": lambda state, device=None: None,
+        "CUDAGraph": graphs.CUDAGraph,
+        "graph_pool_handle": graphs.graph_pool_handle,
+        "is_current_stream_capturing": lambda: bool(backend.capture_id(number())),
+        "get_sync_debug_mode": lambda: 0,
+        "set_sync_debug_mode": lambda debug_mode: None,
+        # Random numbers come from the CPU generator, unless `graphsafe_set_state` has selected another.
+        "default_generators": generators,
+        "manual_seed": lambda seed: generators[number()].manual_seed(seed),
+        "manual_seed_all": lambda seed: [generator.manual_seed(seed) for generator in generators],
+        "get_rng_state": lambda device=None: generators[number(device)].get_state(),
+        "set_rng_state": lambda state, device=None: generators[number(device)].set_state(state),
         "_is_in_bad_fork": lambda: False,
-        # The race and leak detectors, which torch.cuda does not have.
+        # The race and leak detectors and the counts of captures and replays, which torch.cuda does not have.
         "watch": backend.watch,
         "found": backend.found,
         "tag": backend.tag,
         "never_closed": backend.never_closed,
+        "graph_counts": backend.graph_counts,
     }
     module.__dict__.update(functions)
     return module

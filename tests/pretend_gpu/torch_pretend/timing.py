@@ -14,6 +14,8 @@ from unittest import mock
 
 import torch
 
+from . import backend
+
 POLL_SECONDS = 0.0005
 
 
@@ -90,11 +92,16 @@ class Scheduler:
 
 
 scheduler: Scheduler | None = None  # Set while `timed` is active.
+captured: dict[int, list] = {}  # By the ID of a capture in progress: its kernels' seconds and notes.
 
 
 def launch(device, seconds, note=None):
-    """Queue a kernel on the current stream of a simulated GPU."""
-    if scheduler is not None and device.type == "pretend":
+    """Queue a kernel on the current stream of a simulated GPU. During a capture, record it for the replays instead."""
+    if device.type != "pretend":
+        return
+    if capture_id := backend.capture_id(-1 if device.index is None else device.index):
+        captured[capture_id].append((seconds, note))
+    elif scheduler is not None:
         scheduler.enqueue(torch.pretend.current_stream(device), "kernel", seconds, note)
 
 
