@@ -3,6 +3,8 @@
 import copy
 from collections import UserDict
 from collections.abc import Mapping
+from numbers import Number
+from types import NoneType
 from typing import Any
 
 import numpy as np
@@ -69,6 +71,27 @@ def _list_leaves(batch: Any) -> list[Any]:
         return [batch]
     items = batch.values() if isinstance(batch, Mapping) else batch
     return [leaf for item in items for leaf in _list_leaves(item)]
+
+
+def clone(batch: Any) -> Any:
+    """Return a copy of a nested batch that shares neither memory nor autograd history with it."""
+    return map_tensors(lambda tensor: tensor.detach().clone().requires_grad_(tensor.requires_grad), batch)
+
+
+def get_signature(batch: Any) -> Any:
+    """Return a value that is equal for two nested batches if they differ at most in the values of their GPU tensors.
+
+    An object of an unknown class may hold anything, so the signature of a batch that has one equals no other.
+    """
+    if isinstance(batch, Tensor):
+        values = batch.tolist() if batch.is_cpu else None  # Such as the batch sizes of a PackedSequence.
+        is_dense = batch.layout == torch.strided and not batch.is_nested
+        return (batch.shape, batch.dtype, batch.requires_grad, values) if is_dense else object()
+    if isinstance(batch, (tuple, list)):
+        return type(batch), *map(get_signature, batch)
+    if isinstance(batch, Mapping):
+        return tuple(batch), *map(get_signature, batch.values())
+    return (type(batch), batch) if isinstance(batch, (NoneType, Number, str, bytes)) else object()
 
 
 def get_nbytes(tensor: Tensor) -> int:

@@ -92,7 +92,9 @@ class GPUView(core.GPUView, View):
     def seconds(self) -> float:
         """Wait for the `View`'s CUDA stream and return the wall-clock time. CPU time would not reflect GPU work."""
         with get_device_module(self.device).stream(self.stream):
-            record_completion(self.device)()
+            wait = record_completion(self.device)
+        with self.launch_lock.released():
+            wait()
         return time.perf_counter()
 
     def _load(self, batch: Batch) -> Batch:

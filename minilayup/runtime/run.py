@@ -116,6 +116,7 @@ class Run:
             holding another copy. Engines choose this for built-in methods, which do not read it during training.
         pass_lock: Lock for computations of a model that is not thread-safe (see `Traits`), otherwise a no-op. Never
             hold it while waiting for another thread.
+        launch_lock: Lock with which the threads of a process take turns to launch CUDA graphs, otherwise a no-op.
         update_locks: Reentrant locks that threads hold while they change weights or buffers. An evaluation takes all.
         replicas: Replicas created so far.
         model_states: The state that the threads' passes change outside the replicas.
@@ -168,6 +169,7 @@ class Run:
 
         self.keeps_initial_weights = True
         self.pass_lock: threading.Lock | NoLock = NoLock()
+        self.launch_lock = View.launch_lock
         self.update_locks: list[AbstractContextManager[Any]] = []
         self.replicas: list[Replica] = []
         self._constants: dict[tuple[str, torch.device], Tensor] = {}  # Frozen weights that replicas share.
@@ -287,6 +289,7 @@ class Run:
             replica.loss_scale, self.plan.max_grad_norm, self.plan.max_layer_grad_norm, self._on_warning
         )
         view.pass_lock = self.pass_lock
+        view.launch_lock = self.launch_lock
         if on_all_layers is None and update == "block" and on_layer == self.write:
             on_all_layers = self.step
         view.on_all_layers = on_all_layers

@@ -1,7 +1,7 @@
 """The view of `minilayup.core.view`, with observers, micro-batches, loss scaling and clipping."""
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast
 
@@ -14,6 +14,7 @@ from ..weights.copying import copy_model
 from ..weights.gradients import GradientTransform
 from ..weights.hooks import Gradients, Grads
 from ..weights.replica import Layer, Replica
+from .gpu.launch_lock import LaunchLock
 from .scheduling.budget import Batch
 from .scheduling.threads import Program
 
@@ -65,6 +66,9 @@ class Observer:
     def on_compute_start(self, view: View) -> None:
         """Handle the end of a wait at the start of a pass, such as DDP's broadcast of the buffers."""
 
+    def on_layers_read(self, view: View, indices: Sequence[int]) -> None:
+        """Handle the point at which a replayed forward pass reads the layers with these indices in ``view.layers``."""
+
     def on_pass_end(self, view: View, kind: str) -> None:
         """Handle the end of the pass that `on_pass_start` announced."""
 
@@ -103,6 +107,7 @@ class View(core.View):
         transform: Loss scaling and clipping, applied before ``on_layer`` receives the gradients.
         on_all_layers: Optional callback ``(view, grads by layer)`` that replaces ``on_layer`` after the backward pass.
         pass_lock: Lock that the view holds while it computes, but not during its callbacks. See `Run.pass_lock`.
+        launch_lock: Lock that the view holds while it replays a pass, except while it waits. See `Run.launch_lock`.
         rewind_guard: Context for backward passes. It rejects activation checkpointing that would need ``pass_lock``.
         observer_state: Per-view data that belongs to the observer.
     """
@@ -110,6 +115,7 @@ class View(core.View):
     replica: Replica
     layers: list[Layer]
     observer_state: Any = None
+    launch_lock = LaunchLock(is_enabled=False)
     _hooks: Gradients
 
     def __init__(
@@ -241,13 +247,16 @@ class View(core.View):
         self._is_open = False
         self._in_backward = True
         try:
-            with self.pass_lock, self.rewind_guard:
-                loss.backward()
-            if not self._hooks.accumulating:
-                self._hooks.finish()
+            self._compute_gradients(loss)
         finally:
             self._in_backward = False
         self.observer.on_pass_end(self, "backward")
+
+    def _compute_gradients(self, loss: Any) -> None:
+        with self.pass_lock, self.rewind_guard:
+            loss.backward()
+        if not self._hooks.accumulating:
+            self._hooks.finish()
 
     def _on_gradients(self, index: int, grads: Grads) -> None:
         """Pass one layer's gradients to ``on_layer``, in the middle of the backward pass."""

@@ -70,6 +70,7 @@ def resume(
     optimizer: Any = None,
     scheduler: Any = None,
     devices: Sequence[str] | None = None,
+    cuda_graphs: bool | str | None = None,
     save: str | Path | None = None,
     save_every: int | None = None,
     progress: bool = True,
@@ -108,6 +109,7 @@ def resume(
             keeps the original run's ``scheduler_every``. Its total number of steps follows ``samples``.
         devices: Devices for replicas and data. Default: those of the original run, which this machine may lack, or
             the CPU if the checkpoint is only read.
+        cuda_graphs: Whether to replay CUDA graphs, as in `train`. Default: "auto" if the original run used them.
         save: Path of a new checkpoint, which may be ``path``. It is written at the end of the run, and on Ctrl-C or
             SIGTERM. Any other existing file is kept under a new name, as in `train`.
         save_every: Training samples between intermediate checkpoints.
@@ -129,6 +131,8 @@ def resume(
     """
     validation.check_checkpointing(save, save_every)
     validation.check_callback(on_evaluation)
+    if cuda_graphs is not None:
+        validation.check_cuda_graphs(cuda_graphs)
     with report_startup_errors():
         state = read_run(path)
     config = state["what"]
@@ -162,6 +166,8 @@ def resume(
     arguments["samples"] = get_scheduled_samples(state, samples, seconds)
     if optimizer is not None or scheduler is not None:  # Otherwise, the checkpoint has the rule unless it was passed.
         rule = validation.resolve_rule(task, model, method, batch_size=config["batch_size"], **arguments)
+    if cuda_graphs is None:
+        cuda_graphs = "auto" if config.get("cuda_graphs") else False
     overrides = {"method": method, "rule": rule, "schedule": schedule, "on_evaluation": on_evaluation}
     plan = deserialize_plan(
         config,
@@ -174,6 +180,7 @@ def resume(
         target=target,
         optimizer_arguments=serialize_optimizer_arguments(**arguments),
         optimizer_record=None,
+        cuda_graphs=False if is_read_only else cuda_graphs,
         **{name: value for name, value in overrides.items() if value is not None},
     )
     with start_loading(plan, get_engine_name(engine), is_saved=save is not None) as plan:
@@ -185,6 +192,8 @@ def resume(
 
         settings = {**config, **describe_run(plan, config["engine"]), "resumed": str(path)}
         settings.pop("optimizer_record", None)
+        if not plan.cuda_graphs:
+            settings.pop("cuda_graphs", None)
         if not task.data_hash:
             settings.pop("data_hash", None)
         if is_read_only:

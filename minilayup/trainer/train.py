@@ -95,6 +95,7 @@ def train(
     layers: str | list[str] = "module",
     autocast: str | None = None,
     channels_last: bool = False,
+    cuda_graphs: bool | str = False,
     save: str | Path | None = None,
     save_every: int | None = None,
     progress: bool = True,
@@ -150,6 +151,10 @@ def train(
         autocast: "bfloat16", or "float16" with dynamic loss scaling, to compute under `torch.autocast`. The backward
             pass then uses the copy of the weights that the forward pass made, not the latest weights.
         channels_last: Whether to use `torch.channels_last` for inputs and weights.
+        cuda_graphs: Whether to replay the forward and backward passes from CUDA graphs, which takes far less host
+            time. A replay runs none of the Python code of the model or the loss, so counters, branches, hooks and
+            Python numbers keep the effect that they had before training. With True, a run that cannot use graphs
+            raises an error. With "auto", it runs eagerly, after a warning unless it is on the CPU.
         save: Path of a checkpoint for `resume`. It is written at the end of the run, and on Ctrl-C or SIGTERM.
             An existing ``run.pt`` that the run does not continue is kept as ``run.1.pt``. If a write fails or the
             state is doubtful, training continues with a warning; see `Result.unsaved`.
@@ -191,6 +196,7 @@ def train(
     validation.check_engine(engine_name, method, link)
     torch_devices, requested_devices = select_devices(devices, method, engine_name)
     check_formats(autocast, channels_last)
+    validation.check_cuda_graphs(cuda_graphs)
     validation.check_checkpointing(save, save_every, resume)
     validation.check_batch_size(batch_size, micro_batches)
     budget = validation.resolve_budget(task, samples=samples, seconds=seconds, target=target, batch_size=batch_size)
@@ -247,6 +253,7 @@ def train(
         layers=layers,
         autocast=autocast,
         channels_last=channels_last,
+        cuda_graphs=cuda_graphs,
         max_grad_norm=resolve_max_norm("max_grad_norm", max_grad_norm),
         max_layer_grad_norm=resolve_max_norm("max_layer_grad_norm", max_layer_grad_norm),
         on_evaluation=on_evaluation,

@@ -32,6 +32,7 @@ from ..task import Task
 from .checks.custom_state import check_rule_state, is_builtin
 from .checks.divergence import check_masks, merges_weights
 from .checks.eval_batch import enlarge_eval_batch
+from .checks.graphs import resolve_cuda_graphs
 from .checks.preflight import check_data, check_score
 from .checks.probe import probe_model
 from .config.plan import Plan
@@ -195,6 +196,12 @@ def check_engine(engine: str, method: Method, link: Links | None) -> None:
         raise ArgumentError(f"{method.name} needs one process for each worker. Pass engine='processes'{alternative}.")
 
 
+def check_cuda_graphs(cuda_graphs: object) -> None:
+    """Check that ``cuda_graphs`` is a boolean or "auto"."""
+    if not isinstance(cuda_graphs, bool) and cuda_graphs != "auto":
+        raise ArgumentError(f"cuda_graphs={cuda_graphs!r} is not allowed. Pass True, False or 'auto'.")
+
+
 def check_checkpointing(save: str | Path | None, save_every: int | None, resume: bool = False) -> None:
     """Check the checkpoint arguments. The engine checks that the file can be written, on the rank that writes it."""
     check_type("save", save, (str, os.PathLike, type(None)), "a checkpoint file name, such as 'run.pt'")
@@ -253,7 +260,7 @@ def dry_run(plan: Plan) -> Plan:
         )
     if traits.unused and isinstance(method, DDP):
         method = replace(method, find_unused_parameters=True)
-    return replace(plan, method=method, rule=plan.rule.for_sparse(traits.sparse), traits=traits)
+    return resolve_cuda_graphs(replace(plan, method=method, rule=plan.rule.for_sparse(traits.sparse), traits=traits))
 
 
 def _choose_eval_batch_size(plan: Plan, traits: Traits) -> int:

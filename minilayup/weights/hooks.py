@@ -1,6 +1,6 @@
 """The gradient hooks of `minilayup.core.hooks`, with tracing, micro-batches and updates of several layers at once."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from types import FunctionType
 from typing import Any
 
@@ -67,6 +67,22 @@ class Gradients(GradientHooks):
             super().finish()
         elif remaining:
             self._write_all({index: self._take(index) for index in remaining})
+
+    def deliver(self, layers: Iterable[tuple[int, Grads]]) -> dict[int, Grads]:
+        """Treat the gradients of each layer, which autograd has not computed, as if its hooks had collected them.
+
+        Returns:
+            Those that are due after the backward pass, for ``write_all``.
+        """
+        remaining = {}
+        for index, grads in layers:
+            if self._on_computed is not None:
+                self._on_computed(index)
+            if self._is_layerwise:
+                self._on_gradients(index, list(grads))  # The receiver may modify the list.
+            else:
+                remaining[index] = list(grads)
+        return dict(sorted(remaining.items(), reverse=True))
 
     def take(self, parameters: set[Tensor]) -> dict[int, Grads]:
         """Move the gradients of some parameters out of ``.grad``, and return them by layer index."""

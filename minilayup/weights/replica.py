@@ -1,8 +1,9 @@
 """The layers and replicas of `minilayup.core.replica`, stored in a run's `Memory` and with version counters."""
 
 import copy
-from collections.abc import Container, Iterator
-from functools import partial
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterator
+from functools import partial, update_wrapper
 from typing import Any
 
 import torch
@@ -10,7 +11,7 @@ from torch import Tensor, nn
 
 from ..core import replica as core
 from ..errors import ArgumentError, choose
-from .copying import is_dense
+from .copying import is_compiled, is_dense
 from .gradients import LossScale
 from .memory import Memory, SparseCounters
 
@@ -231,6 +232,25 @@ class Replica(core.Replica):
     def buffers(self) -> list[Tensor]:
         """Return the module's buffers and frozen parameters, which every `View` of this replica shares."""
         return non_trainable_tensors(self.module)
+
+
+def wrap_layers(model: nn.Module, replica: Replica, call: Callable[..., Any]) -> None:
+    """Route the ``forward`` of each layer in a view's model through ``call(indices, forward, *args, **kwargs)``.
+
+    ``indices`` are the positions in ``replica.layers`` of the layers that the module reads. A forward pre-hook would
+    cost several times more.
+    """
+    first = replica.layers[0].index
+    modules = [module for _, module, _ in trainable(model, replica.layer_spec)]
+    # A call inside a compiled block would break its graph or be skipped, so the block reads its layers on entry.
+    blocks = [block for block in model.modules() if is_compiled(block)]
+    enclosing = {module: block for block in reversed(blocks) for module in block.modules()}
+    indices = defaultdict(list)
+    for index, module in enumerate(modules[first : first + len(replica.layers)]):
+        indices[enclosing.get(module, module)].append(index)
+    for module, own in indices.items():
+        forward = module.forward
+        vars(module)["forward"] = update_wrapper(partial(call, own, forward), forward, (), ())
 
 
 def device_of(model: nn.Module) -> torch.device:

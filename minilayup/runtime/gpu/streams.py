@@ -161,6 +161,18 @@ def record_completion(device: torch.device) -> Callable[[], object]:
     return event.synchronize  # type: ignore[no-any-return]
 
 
+@contextmanager
+def use_generator(device: torch.device, generator: torch.Generator) -> Iterator[None]:
+    """Let the default generator of a GPU use the state of ``generator``, in all threads."""
+    default = get_device_module(device).default_generators[device.index]
+    previous = default.graphsafe_get_state()
+    default.graphsafe_set_state(generator)
+    try:
+        yield
+    finally:
+        default.graphsafe_set_state(previous)
+
+
 def release_gpu_memory(devices: Iterable[torch.device]) -> None:
     """Free the GPU memory of finished runs and empty PyTorch's cache, so that other processes can use it."""
     gpus = [device for device in devices if device.type != "cpu"]

@@ -56,7 +56,6 @@ class RealClock(Clock):
     def __init__(self) -> None:
         super().__init__()
         self._shared_start: float | None = None
-        self._offset = 0.0
         self._excluded = [0.0]  # Total length of the completed pauses.
         self._counted_until = [0.0]  # The latest time that `count_paused_time` has added to the run.
         self._start = time.perf_counter()
@@ -73,7 +72,7 @@ class RealClock(Clock):
     def now(self) -> float:
         while True:
             excluded = self._excluded[0]
-            running = time.perf_counter() - self._start + self._offset - excluded
+            running = time.perf_counter() - self._start + self.started - excluded
             paused_at = self._paused_at[0]
             if excluded == self._excluded[0]:  # Otherwise a pause has ended between these reads.
                 return running if running < paused_at else paused_at
@@ -88,16 +87,16 @@ class RealClock(Clock):
 
     def count_paused_time(self) -> None:
         if self._paused_at[0] != math.inf:
-            self._counted_until[0] = time.perf_counter() - self._start + self._offset - self._excluded[0]
+            self._counted_until[0] = time.perf_counter() - self._start + self.started - self._excluded[0]
 
     def resume(self) -> None:
         if self.is_paused:
             resumed_at = max(self._paused_at[0], self._counted_until[0])
-            self._excluded[0] = time.perf_counter() - self._start + self._offset - resumed_at
+            self._excluded[0] = time.perf_counter() - self._start + self.started - resumed_at
         super().resume()
 
     def continue_at(self, seconds: float) -> None:
-        self._offset = seconds
+        self.started = seconds
 
     def sleep(self, seconds: float) -> None:
         end = self.now() + seconds
@@ -228,7 +227,7 @@ class VirtualClock(Clock):
         self._time = time
 
     def continue_at(self, seconds: float) -> None:
-        self._time = seconds
+        self.started = self._time = seconds
 
     def call_later(self, seconds: float, action: Callable[[], None]) -> None:
         heapq.heappush(self._ready, (self._time + seconds, next(self._order), action))

@@ -79,9 +79,11 @@ class Clock(ThreadGroup):
 
     Attributes:
         unit: Name of the time unit, for display.
+        started: Time at which the threads started, which is 0 unless they continue from a checkpoint.
         ended: Time at which the last thread ended, in this clock's seconds.
         thread_local: Thread-local storage whose ``program`` is the calling thread's `Program`.
         on_ready: Callback that `run` invokes after all threads have warmed up, just before the clock starts.
+        on_end: Callback that `run` invokes after all threads have ended, even after an error.
         on_pause: Callback that `run` invokes on its calling thread after `pause`. It must lead to a call of `resume`.
     """
 
@@ -90,6 +92,7 @@ class Clock(ThreadGroup):
 
     def __init__(self) -> None:
         super().__init__()
+        self.started = 0.0
         self.ended = 0.0
         self.thread_local = threading.local()
 
@@ -98,6 +101,7 @@ class Clock(ThreadGroup):
         self._aborted = False
         self._warmed_up = threading.Semaphore(0)
         self.on_ready: Callable[[], None] = lambda: None
+        self.on_end: Callable[[], None] = lambda: None
 
         self.on_pause: Callable[[], None] = self.resume
         self._paused_at = [math.inf]  # Clock time of the current pause. Processes replace the list by shared memory.
@@ -212,6 +216,7 @@ class Clock(ThreadGroup):
             for program in programs:
                 program.baton.release()
             self._join(threads)
+            self.on_end()
             raise
 
         try:
@@ -225,6 +230,7 @@ class Clock(ThreadGroup):
         finally:
             self._join(threads)
             self._on_run_end()
+            self.on_end()
         if self.error is not None:
             raise self.error
 

@@ -126,7 +126,7 @@ def prepare_restart(state: dict[str, Any], path: str, plan: Plan, engine: str) -
     # An engine's options, such as its timeouts, may change.
     saved = {**state["what"], "engine": state["what"]["engine"].partition("(")[0]}
     current = {**serialize_plan(plan), "engine": engine.partition("(")[0]}
-    exempt = {*MAY_CHANGE, "optimizer_record"}
+    exempt = {*MAY_CHANGE, "optimizer_record", "cuda_graphs"}
     if has_new_length(state, plan.samples, plan.seconds):
         exempt.add("schedule")
         if saved.get("optimizer_arguments"):
@@ -156,6 +156,8 @@ def get_saved_settings(state: dict[str, Any]) -> dict[str, Any]:
     """Return the entries of `Result.settings` in which a checkpoint may differ from the job that restarts it."""
     config = state["what"]
     settings = {name: config[name] for name in (*MAY_CHANGE, "engine")}
+    if config.get("cuda_graphs"):
+        settings["cuda_graphs"] = True
     settings |= {name: config[name]["name"] for name in ("rule", "schedule") if config[name]["kind"] == CUSTOM_TAG}
     # The repr is all that a checkpoint knows of a torch optimizer's hyperparameters. Its first nonzero rate counts.
     if rate := re.search(r"\blr=(?!0\.0\b)([\d.e+-]+)", settings.get("rule", "")):

@@ -70,7 +70,7 @@ def probe_model(plan: Plan) -> Traits:
         initial_loss = float(loss.detach())
         unused = find_unused(model, loss)
         nodes = graph_nodes(loss)
-        rewinds_rng = has_threads and is_random and any(map(_is_checkpointed, nodes))
+        rewinds_rng = has_threads and is_random and any(map(is_checkpointed, nodes))
 
         frozen = {name for name, p in plan.model.named_parameters() if not p.requires_grad}
         if frozen or has_compiled_blocks or any(map(_may_be_sparse, nodes)):
@@ -105,7 +105,7 @@ def _get_rng_state(device: torch.device) -> object:
     return torch.get_rng_state().tolist(), get_device_rng_states([device])
 
 
-def _is_checkpointed(node: Any) -> bool:
+def is_checkpointed(node: Any) -> bool:
     """Return whether an autograd node recomputes activations, with or without ``use_reentrant``."""
     if "Checkpoint" in type(node).__name__:
         return True

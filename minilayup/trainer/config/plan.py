@@ -35,6 +35,7 @@ class Plan:
             evaluations, after which they follow at multiples of the last count.
         optimizer_arguments: What `minilayup.resume` needs to rebuild ``rule`` from a torch optimizer or scheduler.
         optimizer_record: The result of `record_plan`, if it was computed before training.
+        cuda_graphs: Whether views replay CUDA graphs. It can be "auto" only until the model has been checked.
         traits: What a trial batch has shown about the model.
     """
 
@@ -68,6 +69,7 @@ class Plan:
     hold: int = 1
     score_worker0: bool = True
     optimizer_record: Record | None = None
+    cuda_graphs: bool | str = False
 
     @cached_property
     def frozen_digests(self) -> list[str]:

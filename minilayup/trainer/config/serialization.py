@@ -14,7 +14,8 @@ from ...optimizers.record import Record, record_optimizer
 from ...task import Task
 from .plan import Plan
 
-OMITTED_DEFAULTS = {"moving": None, "hold": 1, "score_worker0": True}  # Settings that results list only if set.
+# Settings that results list only if set.
+OMITTED_DEFAULTS = {"moving": None, "hold": 1, "score_worker0": True, "cuda_graphs": False}
 
 
 def serialize_plan(plan: Plan) -> dict[str, Any]:

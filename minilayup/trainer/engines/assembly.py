@@ -13,8 +13,10 @@ from ...runtime.comm.collectives import Collectives
 from ...runtime.comm.links import as_network
 from ...runtime.comm.transport import LinkTransport, Transport
 from ...runtime.gpu.formats import Loss, apply_formats
+from ...runtime.gpu.launch_lock import LaunchLock
 from ...runtime.gpu.streams import bind_to_stream, is_gpu
 from ...runtime.gpu_view import GPUState, GPUView
+from ...runtime.graph_view import GraphState, GraphView
 from ...runtime.model_state.changes import ModelCopy, transfer
 from ...runtime.model_state.tracking import TrackedLoss
 from ...runtime.run import Run
@@ -75,6 +77,7 @@ class Assembly:
         self._processes = 1 if meeting is Collectives else plan.method.workers
         self._network = as_network(clock, plan.link)
         self._gpu_state = GPUState(in_order=plan.method.exchange_rule().in_order)
+        self._graph_state = GraphState(plan.seed)
 
         segment_budget = budget(plan.samples, plan.seconds, plan.target, plan.batch_size, memory)
         segment_budget.segment_end = until
@@ -98,6 +101,8 @@ class Assembly:
         self.slowdowns = Slowdowns(clock, plan.method.threads)
         if not plan.traits.is_thread_safe and isinstance(clock, RealClock):
             self.run.pass_lock = threading.Lock()
+        if plan.cuda_graphs and self._has_concurrent_passes():  # With pass_lock too, threads could deadlock.
+            self.run.launch_lock = LaunchLock(is_enabled=True)
         self._custom_state: StateMonitor | None = None
 
     def programs(self, observer: Observer | None = None) -> list[Program]:
@@ -128,8 +133,9 @@ class Assembly:
                 program.body = partial(self._run_and_report_losses, program.body, program)
                 self._bind_to_streams(program)
         run.model_states.assign(programs, run.is_lost)
-        if isinstance(run.clock, RealClock):
-            add_warm_ups(plan, run, programs, self._gpu_state)
+        if isinstance(run.clock, RealClock) or plan.cuda_graphs:
+            add_warm_ups(plan, run, programs, self._gpu_state, self._graph_state)
+            run.clock.on_end = partial(self._graph_state.finish, run._on_warning)
         return programs
 
     def _make_real_observer(self) -> RealObserver:
@@ -147,21 +153,23 @@ class Assembly:
         loss = apply_formats(loss, replica.device, plan.autocast, plan.channels_last)
         guard = ReassignmentGuard(loss, plan.traits.reassigned)
         tracked = TrackedLoss(self.run.model_states, replica, guard)
-        view_class = partial(GPUView, self._gpu_state) if is_gpu(replica.device) else View
+        view_class: Callable[..., View] = View
+        if is_gpu(replica.device):
+            gpu_view_class = partial(GraphView, self._graph_state) if plan.cuda_graphs else GPUView
+            view_class = partial(gpu_view_class, self._gpu_state)
         view = view_class(replica, tracked, *args, **kwargs)
         tracked.attach(view.module, plan.traits.resized)
         guard.record_slots(view.module)  # Before the view gets a thread's state, which can replace buffers.
         disable_flattening(view.module)  # Unlike in the core, a copy of the module gets the real method again.
-        if self._needs_rewind_guard():
+        # The guard would mistake a dataset's random numbers for the model's.
+        if self._has_concurrent_passes() and not plan.traits.only_loading_is_random:
             view.rewind_guard = RewindGuard(replica.device)
         self._gpu_state.views[view] = None
         return view
 
-    def _needs_rewind_guard(self) -> bool:
+    def _has_concurrent_passes(self) -> bool:
         """Return whether several threads of this process compute at the same time, and so share the RNG."""
         plan = self._plan
-        if plan.traits.only_loading_is_random:
-            return False  # The guard would mistake the dataset's random numbers for the model's.
         is_concurrent = isinstance(self.run.clock, RealClock) and plan.traits.is_thread_safe
         return is_concurrent and plan.method.threads > self._processes
 

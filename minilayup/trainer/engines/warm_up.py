@@ -4,7 +4,8 @@ CUDA loads a kernel on first use. cuBLAS handles and cuDNN plans belong to a thr
 to a stream. Every run starts new threads, so each of them computes one batch that changes no weights and no RNG state.
 
 This happens at the start and after each checkpoint, without the backward hooks on modules, parameters and the loss. If
-the loss updates tensors of its own, the batch is omitted and the first step is slower.
+the loss updates tensors of its own, the batch is omitted and the first step is slower. With
+``cuda_graphs``, `capture_passes` takes the place of the batch.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,6 +21,7 @@ from ...rules import SGD, AdamW
 from ...runtime.gpu.formats import apply_formats
 from ...runtime.gpu.streams import bind_to_stream, get_free_memory, is_gpu, select_device, synchronize
 from ...runtime.gpu_view import GPUState, GPUView
+from ...runtime.graph_view import GraphState
 from ...runtime.run import Run
 from ...runtime.scheduling.threads import Clock, Program
 from ...weights.copying import copy_model
@@ -28,32 +30,39 @@ from ...weights.hooks import remove_backward_hooks
 from ...weights.memory import Memory, SharedMemory
 from ...weights.replica import Layer, Replica
 from ..config.plan import Plan
+from .capture import capture_passes
 
 DATA_FRACTION = 0.25  # Of a GPU's free memory after the warm-up, the most that copies of the training set may take.
 
 
-def add_warm_ups(plan: Plan, run: Run, programs: Sequence[Program], gpu_state: GPUState) -> None:
+def add_warm_ups(plan: Plan, run: Run, programs: Sequence[Program], gpu_state: GPUState, graphs: GraphState) -> None:
     """Set `Program.warm_up` for every thread on a GPU. A warm-up that the method has set replaces the trial batch."""
     for device in dict.fromkeys(plan.devices):
         if device.type == "cpu":
             continue
         threads = [program for program in programs if run.device(program.worker) == device]
-        pool = [view.stream for view in gpu_state.views if isinstance(view, GPUView) and view.device == device]
+        pool = [view for view in gpu_state.views if isinstance(view, GPUView) and view.device == device]
         has_batches = device in map(run.device, range(run.workers))
         for index, program in enumerate(threads):
             if isinstance(run.memory, SharedMemory):  # Each process needs its own copy of the data.
                 data_fraction = DATA_FRACTION / len(threads)
             else:
                 data_fraction = DATA_FRACTION if program is threads[-1] and has_batches else 0.0
-            streams = pool[index :: len(threads)] or pool[:1]
-            compute = program.warm_up or partial(_train_trial_batch, plan, run, program, streams, gpu_state)
+            views = pool[index :: len(threads)]
+            if plan.cuda_graphs:
+                compute: Callable[[], None] = partial(capture_passes, plan, run, program, views, gpu_state, graphs)
+            else:
+                streams = [view.stream for view in views or pool[:1]]
+                compute = program.warm_up or partial(_train_trial_batch, plan, run, program, streams, gpu_state)
             program.warm_up = partial(_warm_up, plan, run, device, compute, data_fraction)
 
 
 def _warm_up(plan: Plan, run: Run, device: torch.device, compute: Callable[[], None], data_fraction: float) -> None:
     select_device(device)
     # A straggler's delay derives from its trial, which must not share the GPU with that of another process.
-    turn = run.counter_lock if plan.slow or plan.moving else nullcontext()
+    # A capture changes the replica's buffers and restores them, which another process must not see.
+    shares_replica = plan.cuda_graphs and plan.method.replicas < plan.method.workers
+    turn = run.counter_lock if plan.slow or plan.moving or shares_replica else nullcontext()
     with turn, preserve_global_state(plan.devices), torch.autograd.set_multithreading_enabled(False):
         if not plan.traits.has_stateful_loss:
             compute()

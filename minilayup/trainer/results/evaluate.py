@@ -20,6 +20,7 @@ batches of exactly the training size, and a smaller last one. `score` says what 
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
@@ -242,7 +243,18 @@ class Evaluator:
             overflows=sum(replica.loss_scale.overflows for replica in run.replicas if replica.loss_scale),
             sampled_drift=None if self.drift_meter is None else self.drift_meter.mean,
             loading=fmean(waits) / run.clock.ended if waits else 0.0,
+            host_load=self._measure_host_load(),
         )
+
+    def _measure_host_load(self) -> float:
+        """Return `Result.host_load`. Threads of one process share an interpreter, so their CPU times add up."""
+        run = self.run
+        by_process: dict[int, float] = defaultdict(float)
+        for program in run.trace.programs:
+            process = program.worker % run.workers if isinstance(run.memory, SharedMemory) else 0
+            by_process[process] += program.cpu_seconds
+        seconds = run.clock.ended - run.clock.started
+        return min(1.0, max(by_process.values()) / seconds) if seconds > 0 else 0.0
 
     def _finish_evaluations(self) -> Snapshot:
         """Evaluate the final weights into `points`, and return the final snapshot."""

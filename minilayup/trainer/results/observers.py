@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial, update_wrapper
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -21,9 +21,8 @@ from ...runtime.scheduling.stragglers import Slowdowns
 from ...runtime.scheduling.threads import Clock
 from ...runtime.scheduling.trace import NO_LAYER, Trace
 from ...runtime.view import AUXILIARY, INPUT_GRADIENTS, Observer, View
-from ...weights.copying import is_compiled
 from ...weights.hooks import Grads
-from ...weights.replica import Layer, trainable
+from ...weights.replica import Layer, wrap_layers
 
 LossCallback = Callable[[View, Batch, float], None]
 
@@ -135,22 +134,8 @@ class Recorder(Observer):
         if not self.by_layer:
             return None if len(self.slow) == 1 else lambda index: self.halt_if_paused(view)
         if not self.atomic_forward:
-            self._wrap_layers(view)
+            wrap_layers(view.module, view.replica, partial(self._call_forward, view))
         return partial(self.on_layer_computed, view, "backward")
-
-    def _wrap_layers(self, view: View) -> None:
-        """Route the ``forward`` of each layer through `_call_forward`. A forward pre-hook costs several times more."""
-        first = view.layers[0].index
-        modules = [module for _, module, _ in trainable(view.module, view.replica.layer_spec)]
-        # A call inside a compiled block would break its graph or be skipped, so the block reads its layers on entry.
-        blocks = [block for block in view.module.modules() if is_compiled(block)]
-        enclosing = {module: block for block in reversed(blocks) for module in block.modules()}
-        indices = defaultdict(list)
-        for index, module in enumerate(modules[first : first + len(view.layers)]):
-            indices[enclosing.get(module, module)].append(index)
-        for module, own in indices.items():
-            forward = module.forward
-            vars(module)["forward"] = update_wrapper(partial(self._call_forward, view, own, forward), forward, (), ())
 
     def on_batch_start(self, view: View) -> None:
         state: PassState = view.observer_state
@@ -179,6 +164,9 @@ class Recorder(Observer):
                 self.on_layer_computed(view, kind, index)
         elif kind == AUXILIARY:
             self._record_interval(view, kind, view.observer_state.since, self.clock.now())
+
+    def on_layers_read(self, view: View, indices: Sequence[int]) -> None:
+        self._call_forward(view, indices, bool)  # bool() stands for a forward() that does nothing.
 
     def on_loss(self, view: View, batch: Batch, loss: float) -> None:
         self.check(view, batch, loss)
@@ -298,21 +286,27 @@ class RealObserver(Recorder):
             if not stays_ahead:
                 state.event.record(view.stream)
             if not state.event.query():  # A short layer is done already, and waiting would release the GIL.
-                state.event.synchronize()
+                with view.launch_lock.released():
+                    state.event.synchronize()
             if stays_ahead:
                 state.event.record(view.stream)
             # A forward pass continues during a pause, because the loss may hold a lock that the evaluation needs.
             self.clock.count_paused_time()
 
-    def wait_for_device(self, view: View) -> None:
+    def wait_for_device(self, view: Any) -> None:
         if view.observer_state.is_paced:
-            record_completion(view.replica.device)()
+            wait = record_completion(view.replica.device)
+            with view.launch_lock.released():
+                wait()
 
     def halt_if_paused(self, view: View) -> None:
-        if self.clock.is_paused and isinstance(view, GPUView):
-            view.seconds()
-            self.clock.count_paused_time()
-        self.clock.wait_while_paused()
+        if not self.clock.is_paused:
+            return
+        with view.launch_lock.released():
+            if isinstance(view, GPUView):
+                view.seconds()
+                self.clock.count_paused_time()
+            self.clock.wait_while_paused()
 
     def on_pass_start(self, view: View, kind: str) -> None:
         self.halt_if_paused(view)
@@ -339,7 +333,8 @@ class RealObserver(Recorder):
         thread = view.program.index
         delay = (slowdown - 1) * self._measure_own_time(view, kind) - self._overslept[thread]
         start = self.clock.now()
-        self.clock.sleep(max(delay, 0.0))
+        with view.launch_lock.released():
+            self.clock.sleep(max(delay, 0.0))
         end = self.clock.now()
 
         self._overslept[thread] = end - start - delay

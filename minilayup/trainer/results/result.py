@@ -22,6 +22,14 @@ from .score import is_target_met
 
 AXES = ("samples", "updates", "seconds")
 LOADING_LIMIT = 0.25  # From this value of `Result.loading` on, reports say that loading limited the run.
+HOST_LIMIT = 0.7  # The same for `Result.host_load`. A thread that waits for its GPU takes no CPU time.
+
+
+def advise_on_host_limit(has_graphs: bool) -> str:
+    """Return what to do about a run that the host has limited, as a clause."""
+    if has_graphs:
+        return "use larger batches, or pass layers='block' and trace=False in addition to cuda_graphs=True"
+    return "pass cuda_graphs=True"
 
 
 @dataclass(frozen=True)
@@ -88,6 +96,8 @@ class Result:
         sampled_drift: The time average of drift, if it was sampled between evaluations. Use `mean_drift`.
         loading: Fraction of the time that the threads which take batches spent waiting for a Dataset. It is 0 for
             tensors, and on the virtual clock.
+        host_load: Fraction of the time since the last checkpoint that the busiest Python interpreter spent on the
+            CPU for the training threads. It is 0 unless they train on GPUs.
     """
 
     method: str
@@ -117,6 +127,7 @@ class Result:
     unsaved: str = ""
     sampled_drift: float | None = None
     loading: float = 0.0
+    host_load: float = 0.0
 
     @property
     def score(self) -> float:
@@ -162,6 +173,11 @@ class Result:
         """Whether the run had a ``link=`` but sent nothing over it, as with workers that share memory."""
         has_link = self.settings.get("link") not in (None, "None")
         return has_link and self.samples > 0 and not self.bytes_put and not self.points[-1].averaging_seconds
+
+    @property
+    def is_host_limited(self) -> bool:
+        """Whether Python was busy for most of a run on GPUs, so that these probably waited for work."""
+        return self.host_load >= HOST_LIMIT
 
     @property
     def unit_label(self) -> str:
@@ -242,6 +258,9 @@ class Result:
                 f"  loading limited this run: workers waited for data {self.loading:.0%} of the time, so pass a "
                 "DataLoader with more num_workers"
             )
+        if self.is_host_limited:
+            advice = advise_on_host_limit(self.settings.get("cuda_graphs", False))
+            lines.append(f"  the host limited this run: Python was busy {self.host_load:.0%} of the time, so {advice}")
         if self.overflows:
             lines.append(f"  float16 gradients overflowed in {self.overflows:,} batches, which skipped updates")
         if self.unscored:

@@ -1,0 +1,267 @@
+"""The checks that a replay of CUDA graphs computes what the eager passes would. They use a copy of the model."""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from numbers import Number
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from ...core.gpu import use_stream
+from ...data.batches import clone, get_signature, tensors
+from ...errors import ArgumentError, warn
+from ...host.process_state import RNG_LOCK, get_library_rng_states, preserve_global_state
+from ...methods.baselines.lppsgd import LPPSGD
+from ...methods.blockwise.base import BlockwiseMethod
+from ...methods.blockwise.feedback_alignment import FeedbackAlignment
+from ...runtime.gpu.formats import apply_formats
+from ...runtime.gpu.graphs import CapturedPasses
+from ...runtime.gpu.streams import Streams, get_device_module, is_gpu, synchronize, use_generator
+from ...runtime.model_state.changes import ModelCopy, find_changes
+from ...weights.copying import copy_model, is_alias
+from ...weights.hooks import Grads, graph_nodes
+from ...weights.replica import Replica
+from ..config.plan import Plan
+from .custom_state import is_builtin
+from .preflight import isolate_trial
+from .probe import is_checkpointed
+
+SEARCHED_BATCHES = 8  # For a second batch with the shapes of the first.
+TOLERANCE = 1e-3  # Relative. Kernels that add in a varying order round differently in each pass.
+SYNCHRONIZATION_HINT = (
+    "A graph cannot contain a synchronization with the CPU, such as .item(), `if tensor:`, indexing with a mask, or a "
+    "copy from or to the CPU."
+)
+
+
+class _Unsupported(Exception):
+    """A reason why a run cannot use CUDA graphs, as one or more sentences."""
+
+
+def resolve_cuda_graphs(plan: Plan) -> Plan:
+    """Check that a plan can use the CUDA graphs that it asks for, and replace "auto" by True or False.
+
+    Raises:
+        ArgumentError: If ``cuda_graphs`` is True, and the run cannot use them.
+    """
+    is_optional = plan.cuda_graphs == "auto"
+    if not plan.cuda_graphs or (is_optional and not any(map(is_gpu, plan.devices))):
+        return replace(plan, cuda_graphs=False)
+    try:
+        _check_options(plan)
+        _check_model(plan)
+    except _Unsupported as reason:
+        if not is_optional:
+            message = f"cuda_graphs=True cannot be used. {reason} Change that, or pass cuda_graphs=False."
+            raise ArgumentError(message) from reason.__cause__
+        warn(f"Training without CUDA graphs. {reason}")
+        return replace(plan, cuda_graphs=False)
+    return replace(plan, cuda_graphs=True)
+
+
+@contextmanager
+def preserve_values(plan: Plan, replica: Replica) -> Iterator[None]:
+    """Restore the buffers and parameters that the enclosed passes change in a replica."""
+    modified = [parameter for name, parameter in replica.module.named_parameters() if name in plan.traits.modified]
+    saved = [(tensor.data, tensor.data.clone()) for tensor in (*replica.module.buffers(), *modified)]
+    try:
+        yield
+    finally:
+        for tensor, values in saved:
+            tensor.copy_(values)
+
+
+def create_passes(plan: Plan, replica: Replica) -> CapturedPasses:
+    """Create the passes for one view of a replica, with the cuts that a plan needs. They are not captured yet."""
+    method = plan.method
+    loss = apply_formats(plan.task.loss, replica.device, plan.autocast, plan.channels_last)
+    is_observed = plan.trace or plan.link is not None
+    overlaps_backward = not method.whole_model_update or method.needs_processes  # DDP all-reduces during the pass.
+    weights = getattr(method, "weights", "live")
+    return CapturedPasses(
+        replica, loss, weights, cut_forward=is_observed, cut_backward=is_observed or overlaps_backward
+    )
+
+
+def _check_options(plan: Plan) -> None:
+    method = plan.method
+    for device in plan.devices:
+        if not is_gpu(device) or not hasattr(get_device_module(device), "CUDAGraph"):
+            raise _Unsupported(f"The run trains on '{device}', and devices= must name only CUDA GPUs.")
+    if not is_builtin(method):
+        raise _Unsupported(f"{method.name} is not a built-in method, so its views are not known before training.")
+    if isinstance(method, (BlockwiseMethod, FeedbackAlignment, LPPSGD)):
+        raise _Unsupported(f"{method.name} does not run the model's ordinary forward and backward passes.")
+    if plan.autocast == "float16":
+        raise _Unsupported("autocast='float16' changes its loss scale during training, unlike 'bfloat16'.")
+    if plan.micro_batches > 1:
+        raise _Unsupported(f"micro_batches={plan.micro_batches} accumulates gradients, which a replay overwrites.")
+    if plan.traits.has_stateful_loss:
+        raise _Unsupported("The loss function updates a tensor outside the model, which capturing it would change.")
+
+
+def _check_model(plan: Plan) -> None:
+    device = plan.devices[0]
+    with (
+        RNG_LOCK,  # A capture replaces the state of the default generator, and must be the only one in the process.
+        preserve_global_state(plan.devices),
+        use_stream(Streams().new(device)),
+        torch.autograd.set_multithreading_enabled(False),
+    ):
+        first, second = _load_two_batches(plan)
+        replica = Replica(copy_model(plan.model), layers=plan.layers, device=device, constant=plan.traits.constant)
+        with isolate_trial(plan):
+            epsilon = _inspect_passes(plan, replica, first)
+
+        passes = create_passes(plan, replica)
+        try:
+            _capture(passes, first)
+            _compare_with_eager(plan, replica, passes, second, tolerance=max(TOLERANCE, 4 * epsilon))
+        finally:
+            passes.release()
+        synchronize([device])
+
+
+def _load_two_batches(plan: Plan) -> tuple[Any, Any]:
+    """Return the batch to capture, and another one that fits its graphs. If there is none, repeat the first."""
+    device = plan.devices[0]
+    first = plan.load_trial_batch(device)
+    signature = get_signature(first)
+    if signature != get_signature(first):
+        raise _Unsupported("A batch contains an object other than tensors, numbers, strings, tuples, lists and dicts.")
+    others = (plan.load_trial_batch(device, count * plan.batch_size) for count in range(1, SEARCHED_BATCHES))
+    return first, next((batch for batch in others if get_signature(batch) == signature), first)
+
+
+class _OperatorLog(TorchDispatchMode):
+    """A mode that records the operators of a pass, and rejects those that a graph would not repeat correctly.
+
+    Attributes:
+        calls: Each operator, with the Python numbers that it has received.
+        epsilon: The machine epsilon of the least precise result.
+        problem: Why the pass cannot be replayed, or an empty string.
+    """
+
+    supports_higher_order_operators = True
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.calls: list[str] = []
+        self.epsilon = 0.0
+        self.problem = ""
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # Importing the compiler would take seconds.
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **kwargs or {})
+        outputs = [leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)]
+        numbers = [leaf for leaf in tree_leaves([args, kwargs]) if isinstance(leaf, Number)]
+        self.calls.append(f"{func} with {numbers}")
+        self.epsilon = max([self.epsilon, *(torch.finfo(t.dtype).eps for t in outputs if t.is_floating_point())])
+
+        if torch.Tag.nondeterministic_seeded in getattr(func, "tags", ()) and all(t.is_cpu for t in outputs):
+            self.problem = f"A pass draws from a CPU generator, in {func}, and a replay would repeat the first draw."
+        if func is torch.ops.aten._cudnn_rnn.default:
+            arguments = dict(zip((argument.name for argument in func._schema.arguments), args))
+            if arguments["train"] and arguments["dropout"]:
+                self.problem = "A recurrent layer uses cuDNN's dropout, whose state all graphs would share."
+        return result
+
+
+def _inspect_passes(plan: Plan, replica: Replica, batch: Any) -> float:
+    """Reject what eager passes on one batch show that a graph would freeze, and return `_OperatorLog.epsilon`."""
+    view = create_passes(plan, replica)
+    before = ModelCopy(create_passes(plan, replica).module)
+    after = ModelCopy(view.module)
+    storages = {name: (part, part.data, part.shape) for name, part in after.parts.items() if isinstance(part, Tensor)}
+    library_states = get_library_rng_states()
+
+    logs = [_OperatorLog() for _ in range(3)]  # The first pass may fill caches, so the other two are compared.
+    for log in logs:
+        copied = clone(batch)
+        with log:
+            loss = view.forward(copied)
+            if any(map(is_checkpointed, graph_nodes(loss))):
+                raise _Unsupported("The model uses activation checkpointing, which would recompute other random masks.")
+            view.backward(loss)
+
+        if log.problem:
+            raise _Unsupported(log.problem)
+        if get_library_rng_states() != library_states:
+            raise _Unsupported("A pass draws from a CPU generator, that of Python or NumPy, which a replay would not.")
+        changed = [".".join(map(str, change.location)).lstrip(".") for change in find_changes(before, after)]
+        changed += [
+            name for name, (new, old, shape) in storages.items() if not is_alias(new, old) or new.shape != shape
+        ]
+        if changed:
+            name = changed[0].replace("_buffers.", "")
+            raise _Unsupported(f"A pass changes the model's attribute '{name}', which a replay would not.")
+
+    for old, new in zip([*logs[1].calls, "nothing"], [*logs[2].calls, "nothing"]):
+        if old != new:
+            raise _Unsupported(
+                f"The passes depend on Python state, such as a counter, which a graph would freeze. On the same batch, "
+                f"one called {old}, and the next one {new}."
+            )
+    return logs[-1].epsilon
+
+
+def _capture(passes: CapturedPasses, batch: Any) -> None:
+    try:
+        passes.capture(batch)
+    except RuntimeError as error:
+        while isinstance(error.__context__, RuntimeError):  # Ending a capture fails too after an error in it.
+            error = error.__context__
+        hint = "" if isinstance(error, torch.OutOfMemoryError) else SYNCHRONIZATION_HINT
+        raise _Unsupported(f"Capturing the passes failed: {str(error).splitlines()[0]!r}. {hint}".strip()) from error
+
+
+def _compare_with_eager(plan: Plan, replica: Replica, passes: CapturedPasses, batch: Any, tolerance: float) -> None:
+    """Change the weights, and check that a replay on a new batch equals the eager passes with the same seed."""
+    for flat in replica.flats:
+        flat.mul_(0.95).add_(torch.rand_like(flat), alpha=0.001)
+
+    def collect(loss: Tensor, grads: dict[int, Grads]) -> dict[str, list[Tensor]]:
+        present = [grad.to_dense() for index in sorted(grads) for grad in grads[index] if grad is not None]
+        buffers = [buffer.clone() for buffer in replica.module.buffers() if buffer.is_floating_point()]
+        return {"loss": [loss.detach()], "gradients": present, "buffers": buffers}
+
+    with preserve_values(plan, replica):
+        list(passes.replay_forward(tensors(batch), seed=1))
+        replayed = collect(passes.loss, dict(passes.backward_graphs.replay()))
+
+    eager_grads: dict[int, Grads] = {}
+    view: Any = create_passes(plan, replica)
+    view._on_gradients = eager_grads.__setitem__
+    generator = get_device_module(replica.device).default_generators[replica.device.index].clone_state()
+    generator.manual_seed(1)
+    with use_generator(replica.device, generator):
+        loss = view.forward(clone(batch))
+        view.backward(loss)
+
+    for name, expected in collect(loss, eager_grads).items():
+        if (error := _measure_error(replayed[name], expected)) > tolerance:
+            raise _Unsupported(
+                f"On a second batch, the {name} of a replay and of the eager passes differ by {error:.2%}, so the "
+                "passes depend on something that a graph freezes, such as a Python variable."
+            )
+
+
+def _measure_error(actual: list[Tensor], expected: list[Tensor]) -> float:
+    """Return the relative L2 distance of two lists of tensors. Values that are not finite count as zeros."""
+    if [tensor.shape for tensor in actual] != [tensor.shape for tensor in expected]:
+        return math.inf
+    distance = size = 0.0
+    for pair in zip(actual, expected):
+        first, second = (tensor.to(torch.complex128 if tensor.is_complex() else torch.float64) for tensor in pair)
+        first, second = first.nan_to_num(0, 0, 0), second.nan_to_num(0, 0, 0)
+        distance = math.hypot(distance, (first - second).norm())
+        size = math.hypot(size, second.norm())
+    return distance and distance / max(size, distance)
