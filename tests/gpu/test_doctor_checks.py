@@ -10,20 +10,38 @@ from typer.testing import CliRunner
 import minilayup as lu
 from minilayup.cli import app
 from minilayup.commands.doctor import check_gpu
-from minilayup.commands.gpu_doctor import communication, isolation
+from minilayup.commands.gpu_doctor import agreement, communication, isolation
 from minilayup.commands.gpu_doctor.agreement import check_resume
 from minilayup.commands.gpu_doctor.checks import list_checks
 from minilayup.commands.gpu_doctor.outcome import WrongResult
 from minilayup.experiments.race.report import curves
 from minilayup.experiments.race.verdict import Standings
+from minilayup.runtime.gpu.graphs import GraphSequence
 
 CHECKS = {check.name: check for check in list_checks()}
 
 
 @two_gpus
-@pytest.mark.parametrize("name", ["cnn", "float16-sync-sgd", "method-bll-2gpus"])
+@pytest.mark.parametrize("name", ["cnn", "float16-sync-sgd", "method-bll-2gpus", "graphs-sgd", "graphs-layup"])
 def test_check_passes(name):
     assert CHECKS[name].function(TWO_GPUS[: CHECKS[name].gpus]).status == "passed"
+
+
+@pytest.mark.parametrize("name", ["graphs-sgd", "graphs-sync-sgd", "graphs-layup"])
+def test_replay_that_breaks_during_training_is_detected(monkeypatch, name):
+    def replay_only_events(sequence):
+        return (event for _, events in sequence.segments for event in events)
+
+    def train_with_broken_replay(*args, **options):
+        def break_replay(point, model):
+            if point.samples:  # The run's own check of the graphs has passed by then.
+                monkeypatch.setattr(GraphSequence, "replay", replay_only_events)
+
+        return lu.train(*args, on_evaluation=break_replay if options.get("cuda_graphs") else None, **options)
+
+    monkeypatch.setattr(agreement, "train", train_with_broken_replay)
+    with pytest.raises(WrongResult, match="differs from an eager run"):
+        CHECKS[name].function(ONE_GPU)
 
 
 @simulated_only

@@ -1,4 +1,4 @@
-"""Checks that training on GPUs gives the same weights as training on the CPU.
+"""Checks that training on GPUs gives the same weights as training on the CPU, with and without CUDA graphs.
 
 The runs use PyTorch's defaults, so cuDNN may use TF32 and nondeterministic algorithms. The models use tanh, because
 rounding can switch a ReLU and with it a whole gradient. Errors are relative to the *change* of a tensor in training.
@@ -105,6 +105,22 @@ def check_method(
             raise WrongResult(f"gossip leaves {drift:.0%} of the drift that the replicas have without it")
         outcome.values["relative_drift"] = drift
     return outcome
+
+
+def check_graphs(
+    devices: list[str],
+    *,
+    method: Method,
+    tolerance: float = ROUNDING,
+    model: Callable[[], nn.Module] = make_cnn,
+    **overrides: Any,
+) -> Outcome:
+    """Compare a run that replays CUDA graphs with an eager run. ``overrides`` are arguments of `train` for both."""
+    task = make_task(model)
+    options = (SHORT_RUN if tolerance == ROUNDING else SMALL_STEPS) | overrides
+    expected = _train(task, method, devices=devices, **options)
+    actual = _train(task, method, devices=devices, cuda_graphs=True, **options)
+    return compare_runs(task, actual, expected, tolerance, "an eager run")
 
 
 def check_lstm(devices: list[str], *, method: Method, tolerance: float) -> Outcome:

@@ -12,11 +12,13 @@ from .agreement import (
     REORDERING,
     REWEIGHTING,
     ROUNDING,
+    check_graphs,
     check_lstm,
     check_method,
     check_overflow,
     check_resume,
     make_cnn,
+    make_mlp,
 )
 from .communication import check_copies, check_nccl, check_shared_tensors
 from .outcome import Outcome
@@ -89,6 +91,7 @@ def list_checks() -> list[Check]:
     """Return all checks, in the order in which they run. What simulated GPUs say least about comes first."""
     measure_processes = partial(measure_method, engine="processes")
     measure_threads = partial(measure_method, engine="threads")
+    measure_graphs = partial(measure_threads, trace=False, cuda_graphs=True)
     check_processes = partial(check_method, engine="processes")
     multiprocess = partial(Check, needs_processes=True)
     adamw = rules.AdamW(lr=0.01, eps=1e-3)  # The default eps would turn rounding errors near zero into whole steps.
@@ -105,9 +108,16 @@ def list_checks() -> list[Check]:
         Check("speed-sgd-threads", partial(measure_threads, method=SGD()), gpus=1),
         # A traced thread waits for the GPU after each layer. The difference from the same run without it is that cost.
         Check("speed-sgd-untraced", partial(measure_threads, method=SGD(), trace=False), gpus=1),
+        Check("speed-sgd-graphs", partial(measure_graphs, method=SGD()), gpus=1),
         Check("speed-sync-sgd-threads", partial(measure_threads, method=SyncSGD(2))),
         Check("speed-layup-threads", partial(measure_threads, method=LayUp(2))),
         Check("speed-layup-untraced", partial(measure_threads, method=LayUp(2), trace=False)),
+        Check("speed-layup-graphs", partial(measure_graphs, method=LayUp(2))),
+        # The first cuts both passes at each layer, the second neither, and the third only the backward pass.
+        Check("graphs-sgd", partial(check_graphs, method=SGD("layer")), gpus=1),
+        Check("graphs-sync-sgd", partial(check_graphs, method=SyncSGD(2), trace=False)),
+        Check("graphs-layup", partial(check_graphs, method=GOSSIP, tolerance=REORDERING, model=make_mlp, trace=False)),
+        multiprocess("graphs-ddp", partial(check_graphs, method=DDP(2), engine="processes"), needs_collectives=True),
         Check("cnn", partial(check_method, method=SGD("layer"), model=make_cnn), gpus=1),
         Check("adamw", partial(check_method, method=SyncSGD(2), rule=adamw)),
         Check("lstm-sgd", partial(check_lstm, method=SGD(), tolerance=ROUNDING), gpus=1),

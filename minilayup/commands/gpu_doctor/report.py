@@ -67,7 +67,8 @@ class Report:
             rows=rows,
             notes=[
                 f"One run of {workload.steps} batches each, timed after the first third. Two workers, except for sgd "
-                "and the loop. Memory counts the tensors of all processes on the fullest GPU, without CUDA contexts."
+                "and the loop. Memory counts the tensors of all processes on the fullest GPU, without CUDA contexts "
+                "and without the memory that CUDA graphs reserve between replays."
             ],
         )
 
