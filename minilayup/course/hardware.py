@@ -3,6 +3,7 @@
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import median
@@ -11,20 +12,23 @@ from typing import Any, NamedTuple
 import torch
 
 from .. import models, tasks
+from ..core.gpu import use_stream
 from ..data.datasets import CHARACTERS, WINDOW
-from ..errors import ArgumentError, choose, warn
+from ..errors import ArgumentError, choose, ignore_warnings, warn
 from ..experiments import simulation
-from ..experiments.comparison import format_count
+from ..experiments.comparison import format_count, has_graphs
 from ..host.limits import cores
-from ..host.process_state import preserve_torch_state
+from ..host.process_state import RNG_LOCK, preserve_torch_state
 from ..methods import SGD, Method
+from ..runtime.gpu.graphs import CapturedPasses
 from ..runtime.gpu.simulated import is_simulated
-from ..runtime.gpu.streams import get_device_name, get_free_memory, synchronize
+from ..runtime.gpu.streams import Streams, get_device_name, get_free_memory, synchronize
 from ..task import Task
 from ..trainer.config.devices import describe_cpu_build, gpus
 from ..trainer.engines.in_process import Virtual
 from ..trainer.results.result import Result
 from ..trainer.train import train
+from ..weights.replica import Replica
 from .measurements import Measurement, Report, Statistics
 from .resources import alone
 
@@ -35,7 +39,6 @@ MAX_IN_FLIGHT = 20
 ACTIVATION_BYTES = {"vision": 3.7e6, "language": 10.3e6}
 STREAM_BYTES = 80e6
 MEMORY_FACTOR = 1.4
-HOST_LIMIT = 0.7  # Share of a run in which an interpreter is busy. A thread that waits for its GPU takes no CPU time.
 LEARNING_RATE = 0.01  # Small, because stale gradients lower the stability limit.
 STEADY_BATCHES = 512  # Threads start in lockstep with empty queues, so fewer would predict too little staleness.
 CURVE_POINTS = 8  # Evaluations in a run that has the throughput of one worker.
@@ -96,7 +99,8 @@ class Hardware:
     cores: int = field(default_factory=lambda: len(cores()))
     fast: bool = False
     _workloads: dict[str, Workload] = field(default_factory=dict, init=False, repr=False)
-    _step_times: dict[tuple[str, int], StepTime] = field(default_factory=dict, init=False, repr=False)
+    _step_times: dict[tuple[str, bool, bool, int], StepTime] = field(default_factory=dict, init=False, repr=False)
+    _has_fallen_back: bool = field(default=False, init=False, repr=False)
 
     def __str__(self) -> str:
         names = [f"{gpu} ({get_device_name(gpu)})" for gpu in self.gpus]
@@ -129,17 +133,49 @@ class Hardware:
             self._workloads[name] = workload
         return self._workloads[name]
 
-    def time_step(self, workload: str = "vision") -> StepTime:
-        """Measure one worker's step on `device`. The predictions of the cell's later runs derive from the result."""
+    def train(self, method: Method, workload: str = "vision", **options: Any) -> Result:
+        """Train for a few seconds on this machine, without a prediction.
+
+        On GPUs, the passes are replayed from CUDA graphs if that is possible. Only the first run that cannot warns.
+
+        Args:
+            method: The training method.
+            workload: "vision" or "language", see `workload`.
+            **options: Arguments for `minilayup.train`.
+        """
         alone()
         task, batch_size, seconds = self.workload(workload)
-        forward, backward = _time_passes(task, batch_size, torch.device(self.device), repeats=3 if self.fast else 9)
-        result = _train(task, SGD(), batch_size=batch_size, seconds=seconds / 2, devices=[self.device])
+        defaults = {"devices": self.devices(method.max_devices), "batch_size": batch_size, "cuda_graphs": "auto"}
+        if not options.keys() & {"samples", "epochs"}:
+            defaults["seconds"] = seconds
+        options = defaults | options
+        with ignore_warnings("Training without CUDA graphs") if self._has_fallen_back else nullcontext():
+            result = _train(task, method, **options)
+        self._has_fallen_back |= options["cuda_graphs"] == "auto" and not has_graphs(result)
+        return result
+
+    def time_step(self, workload: str = "vision", *, cuda_graphs: bool = True, trace: bool = True) -> StepTime:
+        """Measure one worker's step on `device`. The predictions of the cell's later runs derive from the result.
+
+        Args:
+            workload: "vision" or "language", see `workload`.
+            cuda_graphs: Whether to replay the passes from CUDA graphs if that is possible.
+            trace: Whether to record a trace, which makes a step on a GPU slower.
+        """
+        task, batch_size, seconds = self.workload(workload)
+        result = self.train(SGD(), workload, seconds=seconds / 2, cuda_graphs=cuda_graphs and "auto", trace=trace)
+        time_passes = _time_replays if has_graphs(result) else _time_passes
+        forward, backward = time_passes(task, batch_size, torch.device(self.device), repeats=3 if self.fast else 9)
         total = batch_size / result.samples_per_second
         scale = min(1.0, total / (forward + backward))  # In a run, consecutive passes can overlap on a GPU.
         step = StepTime(scale * forward, scale * backward, total)
-        self._step_times[workload, _count_cells()] = step
+        self._step_times[workload, cuda_graphs and bool(self.gpus), trace, _count_cells()] = step
         return step
+
+    def _get_step_time(self, workload: str, cuda_graphs: bool, trace: bool) -> StepTime:
+        """Return the cell's `time_step` for these arguments, after measuring it if there is none."""
+        step = self._step_times.get((workload, cuda_graphs and bool(self.gpus), trace, _count_cells()))
+        return step or self.time_step(workload, cuda_graphs=cuda_graphs, trace=trace)
 
     def run(
         self, method: Method, label: str | None = None, workload: str = "vision", curve: bool = False, **options: Any
@@ -150,8 +186,9 @@ class Hardware:
         that of one worker, times the number of GPUs or CPU cores that the run can use. If the time limit expires before
         the first batch starts, the run is repeated with two batches per thread and no time limit.
 
-        The runs of one notebook cell share one `time_step`, so that their predictions are comparable. Running the cell
-        again measures it again.
+        On GPUs, the run uses CUDA graphs as in `train`. The runs of one notebook cell that agree in ``cuda_graphs`` and
+        ``trace`` share one `time_step`, so that their predictions are comparable. Running the cell again measures it
+        again.
 
         Args:
             method: The training method.
@@ -175,14 +212,14 @@ class Hardware:
 
         alone()
         task, batch_size, seconds = self.workload(workload)
-        step = self._step_times.get((workload, _count_cells())) or self.time_step(workload)
-        defaults = {"engine": engine, "devices": self.devices(method.max_devices), "batch_size": batch_size}
-        if not options.keys() & {"samples", "epochs"}:
-            defaults["seconds"] = seconds
+        trace = options.get("trace", True)
+        defaults = {"engine": engine}
         if curve:
+            step = self._get_step_time(workload, bool(options.get("cuda_graphs", True)), trace)
             batches = max(MIN_CURVE_BATCHES, round(seconds / step.total / CURVE_POINTS))
             defaults |= {"evaluate_every": batches * batch_size, "test_samples": 64 if self.fast else 512}
-        result = _train(task, method, **defaults | options)
+        result = self.train(method, workload, **defaults | options)
+        step = self._get_step_time(workload, has_graphs(result), trace)
 
         devices = list(dict.fromkeys(result.settings["devices"]))
         is_cpu = devices == ["cpu"]
@@ -191,9 +228,6 @@ class Hardware:
         predicted = predict(task, method, batch_size, step, 64 if self.fast else STEADY_BATCHES, **timing_options)
         seconds = result.seconds - result.points[-1].averaging_seconds
         traffic = result.bytes_put * batch_size / result.samples
-        interpreters = method.workers if result.settings["engine"].startswith("Processes") else 1
-        cpu_seconds = [program.cpu_seconds for program in result.trace.programs]
-        busiest = max(*cpu_seconds, sum(cpu_seconds) / interpreters)  # A straggler's process may be mostly idle.
         return Measurement(
             label=str(method) if label is None else label,
             where=format_count(self.cores, "CPU core") if is_cpu else ", ".join(devices),
@@ -202,7 +236,6 @@ class Hardware:
             predicted=predicted._replace(throughput=min(predicted.throughput, limit)),
             is_limited=predicted.throughput > 1.02 * limit,  # Smaller differences come from the simulated jitter.
             result=result,
-            is_host_limited=busiest > HOST_LIMIT * seconds,
         )
 
     def report(self, runs: Sequence[Measurement], *quantities: str) -> Report:
@@ -258,11 +291,6 @@ def _train(task: Task, method: Method, test_samples: int = 16, **options: Any) -
 
 def _time_passes(task: Task, batch_size: int, device: torch.device, repeats: int) -> list[float]:
     """Return the median seconds of the forward pass and the backward pass, with one intra-op thread."""
-
-    def now() -> float:
-        synchronize([device])
-        return time.perf_counter()
-
     batch = task.train.batch_on(torch.arange(batch_size), device)
 
     times = []
@@ -271,10 +299,41 @@ def _time_passes(task: Task, batch_size: int, device: torch.device, repeats: int
         model = task.model().to(device)
         for _ in range(1 + repeats):
             model.zero_grad()
-            start = now()
+            start = _read_clock(device)
             loss = task.loss(model, batch)
-            middle = now()
+            middle = _read_clock(device)
             loss.backward()
-            times.append((middle - start, now() - middle))
+            times.append((middle - start, _read_clock(device) - middle))
 
     return list(map(median, zip(*times[1:])))  # The first step loads kernels and allocates memory.
+
+
+def _time_replays(task: Task, batch_size: int, device: torch.device, repeats: int) -> list[float]:
+    """Return the median seconds of the forward pass and the backward pass, each replayed from one CUDA graph."""
+    times = []
+    with (
+        RNG_LOCK,
+        preserve_torch_state(),
+        use_stream(Streams().new(device)),
+        torch.autograd.set_multithreading_enabled(False),
+    ):
+        replica = Replica(task.model().to(device), device=device)
+        passes = CapturedPasses(replica, task.loss, "live", cut_forward=False, cut_backward=False)
+        try:
+            passes.capture(task.train.batch_on(torch.arange(batch_size), device))
+            for _ in range(1 + repeats):
+                start = _read_clock(device)
+                list(passes.forward_graphs.replay())
+                middle = _read_clock(device)
+                list(passes.backward_graphs.replay())
+                times.append((middle - start, _read_clock(device) - middle))
+        finally:
+            passes.release()
+
+    return list(map(median, zip(*times[1:])))  # The first replay uploads the graphs.
+
+
+def _read_clock(device: torch.device) -> float:
+    """Return the time at which a device has finished its work."""
+    synchronize([device])
+    return time.perf_counter()

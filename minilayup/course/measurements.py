@@ -11,6 +11,7 @@ from matplotlib.figure import Figure as Canvas
 from ..display.plotting import COLORS
 from ..display.table import Table
 from ..errors import ArgumentError, choose
+from ..experiments.comparison import has_graphs
 from ..runtime.gpu.simulated import is_simulated
 from ..trainer.results.result import Result
 from .chart import Chart, open_canvas
@@ -49,7 +50,6 @@ class Measurement:
         predicted: The statistics on the virtual clock.
         is_limited: Whether the predicted throughput is limited by the number of GPUs or CPU cores.
         result: The real run, including its trace. Its scores are meaningful only with ``curve=True``.
-        is_host_limited: Whether a Python interpreter was busy for most of a run on GPUs, by its CPU time.
     """
 
     label: str
@@ -59,7 +59,11 @@ class Measurement:
     predicted: Statistics
     is_limited: bool
     result: Result = field(repr=False)
-    is_host_limited: bool = False
+
+    @property
+    def is_host_limited(self) -> bool:
+        """Whether a Python interpreter was busy for most of a run on GPUs."""
+        return self.result.is_host_limited
 
 
 class Report(Chart):
@@ -97,17 +101,22 @@ class Report(Chart):
         first = self.runs[0]
         places = " and ".join(dict.fromkeys(run.where for run in self.runs))
         notes = [f"{first.result.task}, on {places}. One worker alone trains {first.single:,.0f} samples/s."]
+        if replayed := [run for run in self.runs if has_graphs(run.result)]:
+            mixed = f"Only these runs used CUDA graphs: {'; '.join(run.label for run in replayed)}."
+            notes.append("All runs used CUDA graphs (lesson 10)." if len(replayed) == len(self.runs) else mixed)
         if is_simulated(first.result.settings["devices"]):
             notes.append("These GPUs are simulated, so the times say nothing about real ones.")
         limited = [run.label for run in self.runs if run.is_limited]
         if limited and "throughput" in self.quantities:
             notes.append(f"The number of processors limits the predicted throughput of: {'; '.join(limited)}.")
-        if by_host := [run.label for run in self.runs if run.is_host_limited]:
+        if by_host := [run for run in self.runs if run.is_host_limited]:
             notes.append(
-                f"The host, not the GPU, limits: {'; '.join(by_host)}. Python was busy for most of the run, and "
-                "threads share one interpreter. A larger model would show what the GPU can do, and "
+                f"The host, not the GPU, limits: {'; '.join(run.label for run in by_host)}. Python was busy for most "
+                "of the run, and threads share one interpreter. A larger model would show what the GPU can do, and "
                 "layers='block' with trace=False takes the least host time."
             )
+            if not all(has_graphs(run.result) for run in by_host):
+                notes.append("If the method supports it, cuda_graphs=True removes most of the host's work.")
         if "throughput" in self.quantities:
             notes.append("Predictions scale with the measured speed of one worker. On a busy machine, compare ratios.")
         notes.append("Each value comes from one short run, so repeat it before you trust a small difference.")

@@ -68,7 +68,7 @@ def test_predicted_staleness_is_that_of_a_long_run(method, steady):
 
 @pytest.mark.slow
 def test_run_measures_a_learning_curve_on_request(hardware, monkeypatch):
-    monkeypatch.setitem(hardware._step_times, ("vision", 0), STEP)
+    monkeypatch.setitem(hardware._step_times, ("vision", False, True, 0), STEP)
     assert len(hardware.run(lu.SGD(), samples=2_048).result.points) == 2
     _, scores = hardware.run(lu.SGD(), samples=2_048, curve=True).result.curve()
     assert len(scores) == 3

@@ -1,6 +1,7 @@
 """The cells that use GPUs run with one GPU and with two. The notebook tests in tests/course run them without a GPU."""
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -58,12 +59,15 @@ def test_lessons_train_on_the_available_gpus(lessons, count, tmp_path):
         used = 1 if lesson in ONE_GPU_LESSONS else count
         printed = "".join(results)
         assert "simulated" in printed.lower(), lesson
+        assert "without CUDA graphs" not in printed, lesson
+        assert ("All runs used CUDA graphs" in printed) == (lesson not in ("01", "12")), lesson
         if lesson in ("02", "04", "07", "09"):
             assert "Test accuracy against time" in printed, lesson
             assert f"Measured with the wall clock on {DEVICE_TYPE}:0" in printed, lesson
         if lesson == "10":
             assert printed.count(f"'{DEVICE_TYPE}:{count - 1}']: test accuracy") == 2
             assert "LayUp, threads" in printed
+            assert re.search("LayUp, 2 workers +no .*LayUp, 2 workers +yes ", printed, re.DOTALL)
             assert ("LayUp, processes" in printed) == (count == 2)
         printed = printed.replace(setup.splitlines()[-1], "")  # The list of all devices, which a result may repeat.
         assert f"{DEVICE_TYPE}:{used - 1}" in printed, lesson

@@ -99,18 +99,22 @@ def test_11_local_steps_and_gossip_recover_the_throughput(hardware):
 
 @pytest.mark.ci_cases("two GPUs")
 def test_12_a_pipeline_without_micro_batches_is_no_faster(hardware):
-    pipeline, local = hardware.run(lu.SyncPipeline(2)), hardware.run(lu.BLL(2))
+    pipeline, local = (hardware.run(method, cuda_graphs=False) for method in (lu.SyncPipeline(2), lu.BLL(2)))
     assert pipeline.measured.throughput == pytest.approx(pipeline.single, rel=0.05)
     assert local.measured.throughput == pytest.approx(len(hardware.gpus) * local.single, rel=0.15)
 
 
-def test_report_says_when_the_host_is_the_limit(hardware):
+def test_report_says_when_the_host_is_the_limit_and_graphs_remove_it(hardware):
     WORLD.host_seconds = STEP / 8
-    assert "The host, not the GPU, limits: SGD()" in repr(hardware.report([hardware.run(lu.SGD())]))
+    eager, replayed = hardware.run(lu.SGD(), "eager", cuda_graphs=False), hardware.run(lu.SGD())
+    text = " ".join(repr(hardware.report([eager, replayed])).split())
+    assert "The host, not the GPU, limits: eager. " in text
+    assert "cuda_graphs=True removes" in text
+    assert replayed.predicted.throughput > 1.5 * eager.predicted.throughput
 
 
 @pytest.mark.ci_cases("one GPU")
 def test_host_limit_comes_from_the_run_and_not_from_a_plain_loop(hardware):
-    assert not hardware.run(lu.LayUp(2)).is_host_limited
+    assert not hardware.run(lu.LayUp(2), cuda_graphs=False).is_host_limited
     WORLD.host_seconds = STEP / 8  # One worker's step has already been measured.
-    assert hardware.run(lu.LayUp(2)).is_host_limited
+    assert hardware.run(lu.LayUp(2), cuda_graphs=False).is_host_limited
