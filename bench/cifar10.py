@@ -8,7 +8,8 @@ A checkpoint is saved after every epoch and on Ctrl-C. Repeat the command to con
 
 ``--data FOLDER`` reads torchvision's files, or images in ``train/CLASS/`` and ``test/CLASS/``. To reproduce the
 published accuracies, use a lossless format such as PNG, because JPEG changes the pixels. On Windows, or if workers
-share a GPU, ``--gpu`` uses threads, with `SyncSGD` in place of DDP.
+share a GPU, ``--gpu`` uses threads, with `SyncSGD` in place of DDP. It replays the passes from CUDA graphs, which
+repeat no Python code, so remove ``cuda_graphs`` if your model or loss keeps state in Python.
 """
 
 import argparse
@@ -231,6 +232,7 @@ def main(words: list[str] | None = None) -> lu.Result:
     if arguments.gpu:
         # Fewer, larger layers and no trace leave the host the most time to launch kernels.
         options |= {"devices": lu.gpus()[: method.replicas], "layers": "block", "trace": False}
+        options["cuda_graphs"] = "auto"  # If the model cannot be captured, the run warns and is eager.
         # Processes would take turns on a shared GPU, and do not run on Windows.
         engine = recipe.gpu_engine if 1 < workers <= len(lu.gpus()) and sys.platform != "win32" else "threads"
     checkpoint = arguments.out / f"{stem}_workers{workers}_{engine}.pt"

@@ -35,6 +35,7 @@ WORKERS_HELP = (
     "Number of workers N. pd-asgd uses 1 forward and N-1 backward threads. Pipeline and local learning methods split "
     "the model into N blocks."
 )
+GRAPHS_HELP = "Replay the forward and backward passes from CUDA graphs, which saves Python time on GPUs."
 SKEW_HELP = "Label skew between the workers' data shards, from 0 (IID) to 1 (sorted by label)."
 
 Device = Annotated[str, typer.Option(help=DEVICE_HELP)]
@@ -103,6 +104,11 @@ def keep_earlier_results(folder: Path, *files: str) -> dict[str, str]:
     if renamed:
         typer.echo(f"Kept the earlier results in {folder} as {', '.join(renamed.values())}", err=True)
     return renamed
+
+
+def format_flag(name: str) -> str:
+    """Return the command-line flag of a parameter, such as "--cuda-graphs" for "cuda_graphs"."""
+    return f"--{name.replace('_', '-')}"
 
 
 def print_table(table: Table) -> None:

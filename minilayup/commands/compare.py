@@ -20,6 +20,7 @@ from .common import (
     WORKERS_HELP,
     Probability,
     apply_probability,
+    format_flag,
     has_one_thread,
     keep_earlier_results,
     make_method,
@@ -83,6 +84,9 @@ def compare(
         bool | None, typer.Option("--download", help="With --preset paper: download missing data.")
     ] = None,
     probability: Probability = None,
+    cuda_graphs: Annotated[
+        bool | None, typer.Option("--cuda-graphs", help="With --preset paper: replay the passes from CUDA graphs.")
+    ] = None,
 ) -> None:
     """Compare methods on Fashion-MNIST, with equal tuning and significance tests."""
     # This must be the first statement, so that the options are the only local variables.
@@ -106,7 +110,7 @@ def _run_comparison(
     **options: Any,
 ) -> None:
     """Compare methods with the command-line options that were given. ``options`` are passed to `minilayup.compare`."""
-    if unused := [f"--{name}" for name in options if name in ("device", "workload", "download")]:
+    if unused := [format_flag(name) for name in options if name in ("device", "workload", "download", "cuda_graphs")]:
         raise ArgumentError(f"Only --preset paper takes {', '.join(unused)}. Add that preset, or omit them.")
     out = output_folder(out, *FILES)
     if not methods:

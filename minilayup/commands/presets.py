@@ -15,12 +15,22 @@ from ..experiments.paper import baselines, regimes, report, scaling
 from ..experiments.paper.protocol import Protocol, Study
 from ..experiments.paper.rows import PROTOCOL, make_simulated_rows
 from ..experiments.paper.workloads import WORKLOADS, make_workload_rows
-from .common import keep_earlier_results, output_folder, parse_devices, print_table
+from .common import format_flag, keep_earlier_results, output_folder, parse_devices, print_table
 lazy from ..display import plotting
 
 # The options that each preset accepts. Its other settings are fixed.
 PRESET_OPTIONS = {
-    "paper": ("seeds", "samples", "target", "configurations", "device", "workload", "workers", "download"),
+    "paper": (
+        "seeds",
+        "samples",
+        "target",
+        "configurations",
+        "device",
+        "workload",
+        "workers",
+        "download",
+        "cuda_graphs",
+    ),
     "scale": ("seeds", "samples", "target", "configurations", "workers"),
     "baselines": (),
 }
@@ -32,7 +42,7 @@ def run_preset(preset: str, out: Path, cache: Path, **given: Any) -> None:
     """Run a preset with the command-line options that were given, and write its results to ``out``."""
     accepted = PRESET_OPTIONS[choose("preset", preset, PRESET_OPTIONS)]
     if conflicts := [name for name in given if name not in accepted]:
-        names = ["the method names" if name == "methods" else f"--{name}" for name in conflicts]
+        names = ["the method names" if name == "methods" else format_flag(name) for name in conflicts]
         raise ArgumentError(f"preset={preset!r} has fixed settings. Omit {', '.join(names)}.")
     if "seeds" in given:
         positive_int("seeds", given["seeds"], at_least=2)  # An interval needs two.
@@ -49,6 +59,7 @@ def _run_paper(
     workload: Sequence[str] = (),
     workers: int | None = None,
     download: bool = False,
+    cuda_graphs: bool = False,
     **changes: Any,
 ) -> list[Path]:
     """Run the simulated rows of the claims table, or on GPUs the papers' workloads."""
@@ -57,6 +68,8 @@ def _run_paper(
     is_simulated = device == "cpu" and not workload
     if is_simulated and (workers is not None or download):
         raise ArgumentError("--workers and --download apply to the papers' workloads. Add --device gpu, or omit them.")
+    if cuda_graphs and device == "cpu":
+        raise ArgumentError("--cuda-graphs needs GPUs. Add --device gpu, or omit it.")
     if not is_simulated and "target" in changes and len(workload) != 1:
         raise ArgumentError("--target applies to one workload. Select it with --workload.")
 
@@ -79,7 +92,8 @@ def _run_paper(
                     raise
                 typer.echo(f"Skipping {name}, which needs --download or a copy of its data: {error}", err=True)
                 continue
-            parts[name] = report.make_part(study, make_workload_rows(study, WORKLOADS[name], task, devices, workers))
+            rows = make_workload_rows(study, WORKLOADS[name], task, devices, workers, cuda_graphs)
+            parts[name] = report.make_part(study, rows)
             keep_earlier()
             report.write_parts(parts, out)
 

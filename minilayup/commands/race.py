@@ -14,6 +14,7 @@ from ..experiments.sweep import Sweep
 from .common import (
     ENGINE_HELP,
     FASHION_MNIST_MODELS,
+    GRAPHS_HELP,
     Device,
     keep_earlier_results,
     output_folder,
@@ -53,6 +54,9 @@ def race(
         bool, typer.Option(help="Start with a 20-second preview race with fixed settings on a simulated clock.")
     ] = True,
     out: Annotated[Path, typer.Option(help="Folder to write report.html and results.json to.")] = Path("runs/race"),
+    cuda_graphs: Annotated[
+        bool | None, typer.Option(help=f"{GRAPHS_HELP} Default: on GPUs, unless a method cannot use them.")
+    ] = None,
 ) -> None:
     """Time five methods to 80% accuracy on Fashion-MNIST, with and without a straggler (a slow worker).
 
@@ -72,6 +76,7 @@ def race(
             "engine": engine,
             "devices": parse_devices(device),
             "equal_rate": equal_rate,
+            "cuda_graphs": "auto" if cuda_graphs is None else cuda_graphs,
         }
         preview_race = Sweep("opening")
         full_race = Sweep("race", arguments=arguments)

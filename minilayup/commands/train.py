@@ -15,6 +15,7 @@ from .common import (
     DEVICE_HELP,
     ENGINE_HELP,
     FASHION_MNIST_MODELS,
+    GRAPHS_HELP,
     SKEW_HELP,
     WORKERS_HELP,
     Device,
@@ -91,6 +92,7 @@ def train(
         bool, typer.Option("--resume", help="Continue from --save if that file exists, as a requeued job should.")
     ] = False,
     probability: Probability = None,
+    cuda_graphs: Annotated[bool, typer.Option(help=GRAPHS_HELP)] = False,
 ) -> None:
     """Train a model with one method and print its learning curve."""
     with plain_errors():
@@ -110,6 +112,7 @@ def train(
             batch_size=batch_size,
             rule=rules.SGD(lr=lr, momentum=momentum, fused=fused),
             autocast=autocast,
+            cuda_graphs=cuda_graphs,
             max_grad_norm=max_grad_norm,
             max_layer_grad_norm=max_layer_grad_norm,
             engine=engine,
@@ -136,6 +139,7 @@ def resume(
     ] = None,
     save_every: SaveEvery = None,
     out: Out = None,
+    cuda_graphs: Annotated[bool | None, typer.Option(help=f"{GRAPHS_HELP} Default: as in the checkpoint.")] = None,
 ) -> None:
     """Resume training from a checkpoint, and update it.
 
@@ -146,7 +150,13 @@ def resume(
         folder = output_folder(out, *FILES) if out else None
         devices = None if device is None else parse_devices(device)
         result = resume_training(
-            path, samples=samples, seconds=seconds, devices=devices, save=save or path, save_every=save_every
+            path,
+            samples=samples,
+            seconds=seconds,
+            devices=devices,
+            cuda_graphs=cuda_graphs,
+            save=save or path,
+            save_every=save_every,
         )
         report_result(result, folder)
 

@@ -120,9 +120,9 @@ def compare(
         title: Title of the comparison. Defaults to the task, the budget and the stragglers.
         into: A comparison to fill in place, so that finished runs survive an exception.
         done: Callback that receives the method's name and the outcome after each run. It may print.
-        **options: Any other arguments of `minilayup.train`, such as ``optimizer`` or ``autocast``, except ``seed``,
-            ``save`` and ``save_every``. Pass ``{name: value}`` to set one for some methods only. Callbacks are called
-            in every run, including tuning runs.
+        **options: Any other arguments of `minilayup.train`, such as ``optimizer`` or ``cuda_graphs``, except
+            ``seed``, ``save`` and ``save_every``. Pass ``{name: value}`` to set one for some methods only. Callbacks
+            are called in every run, including tuning runs.
 
     Returns:
         The runs of all methods. Their models are on the CPU, regardless of ``devices``. After Ctrl-C, these are the

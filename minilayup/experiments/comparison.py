@@ -3,7 +3,7 @@
 import csv
 import html
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import compress
 from pathlib import Path
@@ -19,7 +19,7 @@ from ..display.table import Table
 from ..errors import ArgumentError, Diverged
 from ..trainer.checkpoint.restart import UNKNOWN_DATA
 from ..trainer.engines.in_process import Virtual
-from ..trainer.results.result import LOADING_LIMIT, Result
+from ..trainer.results.result import LOADING_LIMIT, Result, advise_on_host_limit
 from ..trainer.results.score import is_target_met
 from ..trainer.resume import parse_engine
 from .significance import SIGNIFICANCE_LEVEL, PairedTest, Verdict, log_time
@@ -75,11 +75,11 @@ class Comparison:
 
     def __repr__(self) -> str:
         return "\n".join(
-            [*self._describe_methods(), *self._describe_loading(), "", self._tabulate().fitted(DISPLAY_WIDTH)]
+            [*self._describe_methods(), *self._describe_limits(), "", self._tabulate().fitted(DISPLAY_WIDTH)]
         )
 
     def _repr_html_(self) -> str:
-        texts = [*self._describe_methods(), *self._describe_loading()]
+        texts = [*self._describe_methods(), *self._describe_limits()]
         sentences = "".join(f"<p>{html.escape(text)}</p>" for text in texts)
         return sentences + self._tabulate()._repr_html_()
 
@@ -255,6 +255,14 @@ class Comparison:
             verdicts.append(verdict)
         return verdicts
 
+    def _describe_limits(self, advise: Callable[[bool], str] = advise_on_host_limit) -> list[str]:
+        """Return a sentence for each cause, other than the methods themselves, that has determined their speeds.
+
+        Args:
+            advise: Function that returns the remedy for a host limit, given whether the runs used CUDA graphs.
+        """
+        return [*self._describe_loading(), *self._describe_host_limit(advise), *self._describe_eager_runs()]
+
     def _describe_loading(self) -> list[str]:
         """Return a sentence that names the methods which waited for data much of the time, if there are any."""
         fractions = {name: fmean(run.loading for run in runs) for name, runs in self.completed.items()}
@@ -264,6 +272,27 @@ class Comparison:
         return [
             f"Loading limited these runs (time spent waiting for data: {', '.join(limited)}), so pass a DataLoader "
             "with more num_workers before you compare the methods' speeds."
+        ]
+
+    def _describe_host_limit(self, advise: Callable[[bool], str]) -> list[str]:
+        """Return a sentence that names the methods whose GPUs waited for Python in most runs, if there are any."""
+        limited = {
+            name: runs for name, runs in self.completed.items() if fmean(run.is_host_limited for run in runs) >= 0.5
+        }
+        if not limited:
+            return []
+        loads = ", ".join(f"{fmean(run.host_load for run in runs):.0%} in {name}" for name, runs in limited.items())
+        advice = advise(all(has_graphs(run) for runs in limited.values() for run in runs))
+        return [f"The host, not the GPU, limited these runs (time that Python was busy: {loads}), so {advice}."]
+
+    def _describe_eager_runs(self) -> list[str]:
+        """Return a sentence that names the methods which ran without CUDA graphs, if other runs used them."""
+        eager = [name for name, runs in self.completed.items() if not all(map(has_graphs, runs))]
+        if not eager or not any(has_graphs(run) for runs in self.results.values() for run in runs):
+            return []
+        return [
+            f"Runs of {', '.join(eager)} used no CUDA graphs, unlike the others, so a difference in time can come "
+            "from the graphs."
         ]
 
     def _describe_misses(self, name: str) -> str:
@@ -329,7 +358,7 @@ class Comparison:
     def table(self) -> Table:
         """Return a table with one row per method: mean ± standard deviation over seeds, and its entry of `verdicts`."""
         table = self._tabulate(self.verdicts())
-        return replace(table, notes=[*self._describe_loading(), *table.notes])
+        return replace(table, notes=[*self._describe_limits(), *table.notes])
 
     def _tabulate(self, verdicts: Mapping[str, str] | None = None) -> Table:
         """Tabulate the runs, with a column for ``verdicts`` if they are given."""
@@ -371,7 +400,8 @@ class Comparison:
         for run in self._first_runs.values():
             settings = run.settings
             engine = parse_engine(settings["engine"])
-            note = f"Trained on {', '.join(settings['devices'])} with the engine {type(engine).__name__}."
+            graphs = " and CUDA graphs" if has_graphs(run) else ""
+            note = f"Trained on {', '.join(settings['devices'])} with the engine {type(engine).__name__}{graphs}."
             if isinstance(engine, Virtual):
                 step = engine.forward + engine.backward + engine.overhead
                 note += f" A step takes {step:g} virtual s; set yours with Virtual(forward=..., backward=...)."
@@ -533,6 +563,11 @@ class Comparison:
     def to_json(self, path: str | Path) -> Path:
         """Write the comparison and all its runs to a JSON file and return its path."""
         return write_json(path, self.to_dict())
+
+
+def has_graphs(run: Result) -> bool:
+    """Return whether a run replayed its passes from CUDA graphs."""
+    return bool(run.settings.get("cuda_graphs", False))
 
 
 def _mark_final_runs(runs: Sequence[Result]) -> list[bool]:

@@ -87,6 +87,8 @@ class Sweep:
         notes = [*self.notes]
         for comparison in self.comparisons.values():
             notes += [*comparison.list_bound_notes(), *comparison.describe_unused_link()]
+        for condition, comparison in self.comparisons.items():
+            notes += [f"{condition}: {sentence}" for sentence in comparison._describe_limits()]
         return Table(self.title, columns=columns, rows=rows, notes=[*dict.fromkeys(notes), TABLE_NOTE])
 
     def plot(self) -> Figure:

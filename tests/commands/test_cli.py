@@ -229,6 +229,8 @@ def test_sgd_rejects_the_workers_option() -> None:
         (["train", "sgd", "--lr", -1], "lr=-1.0 "),
         (["train", "sgd", "--engine", "thread"], "engine='thread'.*Did you mean 'threads'"),
         (["train", "sgd", "--device", "gpu"], "'gpu' cannot be used on this machine"),
+        (["train", "sgd", "--cuda-graphs"], "cuda_graphs=True"),
+        (["race", "--cuda-graphs"], "cuda_graphs=True"),
         (["train", "sgd", "--skew", 2], "skew=2.0 "),
         (["race", "--workers", 1], "workers=1 .*at least 2"),
         (["race", "--model", "mpl"], "model='mpl'.*Did you mean 'mlp'"),

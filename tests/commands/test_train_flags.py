@@ -54,6 +54,7 @@ CASES = [
 def test_cases_cover_every_flag():
     words = " ".join([COMMON, *(flags for flags, _, _ in CASES)]).split()
     used = {word[2:].replace("-", "_") for word in words if word.startswith("--")}
+    used.add("cuda_graphs")  # It needs a GPU, so tests/gpu covers it.
     assert used | {"method"} == set(signature(command.train).parameters)
 
 

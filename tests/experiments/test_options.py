@@ -43,6 +43,7 @@ VALUES = {
     "layers": "parameter",
     "autocast": "float16",
     "channels_last": True,
+    "cuda_graphs": "auto",
     "watch": lambda watch: None,
     "on_evaluation": lambda point, model: point.samples > 0,
 }

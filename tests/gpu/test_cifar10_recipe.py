@@ -20,6 +20,7 @@ def test_resnet18_trains_in_wall_clock_time(method, replicas, tmp_path, monkeypa
 
     result = cifar10.main([method, *SHORT_RUN, "--batch-size", "10", "--data", str(tmp_path), "--out", str(tmp_path)])
     assert (result.unit, result.samples) == ("s", 20)
+    assert result.settings["cuda_graphs"]
     assert result.settings["devices"] == TWO_GPUS[:replicas]
     assert sum(parameter.numel() for parameter in result.model.parameters()) == 11_173_962
     assert (result.bytes_put > 0) == (replicas > 1)

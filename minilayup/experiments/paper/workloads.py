@@ -68,13 +68,15 @@ WORKLOADS = {
 
 
 def make_workload_rows(
-    study: Study, workload: Workload, task: Task, devices: Sequence[str], workers: int
+    study: Study, workload: Workload, task: Task, devices: Sequence[str], workers: int, cuda_graphs: bool = False
 ) -> Iterator[Row]:
     """Compare both readings of LayUp with PyTorch's DDP on a workload, with and without a straggler.
 
     A run on the CPU or on simulated GPUs gets its ratios, but no verdict on the claim.
     """
     options: dict[str, Any] = {"devices": list(devices), "rule": workload.rule, "engine": ENGINE}
+    if cuda_graphs:
+        options["cuda_graphs"] = True
     if rising := round(workload.warm_up * study.protocol.samples):
         options["schedule"] = rules.WarmUp(rising, then=rules.Cosine(study.protocol.samples - rising))
     equal = Condition(workload.title, task, options)
@@ -101,5 +103,6 @@ def make_workload_rows(
     stand_in = "simulated GPUs" if is_simulated(devices) else "" if has_gpus else "the CPU"
     for row in rows:
         hardware = stand_in or ", ".join(dict.fromkeys(devices))
+        hardware += ", with CUDA graphs" if cuda_graphs else ""
         verdict = f"{NOT_RUN} on GPUs" if stand_in else row.verdict
         yield replace(row, ours=f"{row.ours}; {workers} workers on {hardware}", verdict=verdict)

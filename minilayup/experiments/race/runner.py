@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from multiprocessing import get_all_start_methods
-from typing import Any
+from typing import Any, Literal
 
 from ...core.gpu import is_gpu
 from ...data.datasets import shipped_folder
@@ -98,6 +98,7 @@ def run_race(
     engine: str = "threads",
     devices: Sequence[str] | None = None,
     equal_rate: float | None = None,
+    cuda_graphs: bool | Literal["auto"] = "auto",
     first: Callable[[], object] = lambda: None,
     say: Callable[[str], object] = lambda line: None,
 ) -> None:
@@ -114,6 +115,8 @@ def run_race(
         devices: Devices to train on, as in `minilayup.compare`.
         equal_rate: One learning rate for all methods instead of the tuned rates. This handicaps synchronous SGD, which
             makes N times fewer updates from the same samples with N workers.
+        cuda_graphs: Whether to replay the passes from CUDA graphs. With "auto", a race on GPUs does so unless one of
+            the methods cannot.
         first: Callback invoked after argument validation and before the first run.
         say: Function that prints a line: first an overview of the runs, then the outcome of each run.
     """
@@ -130,6 +133,7 @@ def run_race(
         "devices": list(map(str, resolved)),
         "evaluate_every": min(EVALUATE_EVERY, max(1, samples // 10)),
         "score_worker0": False,
+        "cuda_graphs": cuda_graphs,
     }
     race.notes.append(METHODS_NOTE)
     if positive_int("seeds", seeds) > whole_seeds:
@@ -164,14 +168,43 @@ def run_race(
                     trials[condition, name, seed] = trial(task, method, **run_options)
 
     with show_warnings_once():
-        for name in methods:
-            check_trial(trials["equal", name, 0], name)
+        first_trials = {name: trials["equal", name, 0] for name in methods}
+        if not is_gpu(resolved[0]):
+            _check_trials(first_trials, cuda_graphs)
+        else:
+            has_graphs, note = _choose_graphs(first_trials, cuda_graphs)
+            race.notes.append(note)
+            trials = {key: _set_graphs(each, has_graphs and cuda_graphs) for key, each in trials.items()}
         first()
         say(
             f"{len(trials)} runs of up to {samples:,} samples: {len(methods)} methods with "
             f"{format_count(seeds, 'seed')} each, first without and then with a straggler ({SLOWDOWN:g} times slower)."
         )
         _run_trials(race, comparisons, trials, say)
+
+
+def _set_graphs(each: Trial, cuda_graphs: bool | str) -> Trial:
+    return replace(each, options={**each.options, "cuda_graphs": cuda_graphs})
+
+
+def _check_trials(trials: Mapping[str, Trial], cuda_graphs: bool | str) -> None:
+    for name, each in trials.items():
+        check_trial(_set_graphs(each, cuda_graphs), name)
+
+
+def _choose_graphs(trials: Mapping[str, Trial], cuda_graphs: bool | str) -> tuple[bool, str]:
+    """Check one trial per method on GPUs, and return whether the race uses CUDA graphs and a note that says so."""
+    cause = ""
+    if cuda_graphs:
+        try:
+            _check_trials(trials, True)
+            return True, "All methods replay their passes from CUDA graphs."
+        except ArgumentError as error:
+            if cuda_graphs != "auto":
+                raise
+            cause = f" One of them cannot use graphs. {error}"
+    _check_trials(trials, False)
+    return False, f"All methods run without CUDA graphs.{cause}"
 
 
 def _run_trials(

@@ -187,7 +187,8 @@ class Standings:
                 cells[contest.aim("samples")] = f"{self.samples[name]:,.0f}"
                 cells[throughput] = f"{self.samples[name] / self.seconds[name]:,.0f}"
             rows.append([name, *(cells.get(column, "–") for column in columns)])
-        return Table(self.label, columns=["method", *columns], rows=rows, notes=self._compare_with_single_worker())
+        notes = [*self._compare_with_single_worker(), *contest._describe_limits(_advise_on_host_limit)]
+        return Table(self.label, columns=["method", *columns], rows=rows, notes=notes)
 
     def format_result(self, name: str) -> str:
         """Return a method's result in a few words, such as "winner" or "1 of 3 missed"."""
@@ -201,6 +202,10 @@ class Standings:
         if name in self.leaders:
             return "winner" if len(self.leaders) == 1 else "too close to call"
         return "slower"
+
+
+def _advise_on_host_limit(has_graphs: bool) -> str:
+    return "only a larger model would show what the GPU can do" if has_graphs else "pass --cuda-graphs"
 
 
 def _join(names: list[str]) -> str:

@@ -77,6 +77,9 @@ def test_scale_preset_draws_both_figures(invoke, tmp_path, monkeypatch):
         (("--preset", "paper", "--workload", "lstm-imdb"), "IMDb is not in"),
         (("--preset", "scale", "--device", "gpu"), "Omit --device"),
         (("layup", "--device", "gpu"), "Only --preset paper takes --device"),
+        (("layup", "--cuda-graphs"), "Only --preset paper takes --cuda-graphs"),
+        (("--preset", "scale", "--cuda-graphs"), "Omit --cuda-graphs"),
+        (("--preset", "paper", "--cuda-graphs"), "--cuda-graphs needs GPUs"),
     ],
 )
 def test_invalid_options_are_rejected(invoke, arguments, message):

@@ -164,3 +164,17 @@ def test_straggler_of_pd_asgd_is_one_of_several_backward_threads(workers) -> Non
     (method,) = (each for each in runner.contestants(workers).values() if isinstance(each, lu.PDASGD))
     assert method.backward > method.forward
     assert method.forward <= workers - 1 < method.threads
+
+
+@pytest.mark.parametrize("has_graphs", [False, True])
+def test_outputs_name_the_methods_that_the_host_limited(has_graphs) -> None:
+    def make_loaded_runs(load: float) -> list[lu.Result]:
+        runs = make_runs(FAST, host_load=load)
+        return [replace(run, settings={**run.settings, "cuda_graphs": has_graphs}) for run in runs]
+
+    standings = judge(busy=make_loaded_runs(0.95), idle=make_loaded_runs(0.1))
+    comparison = standings.contest
+    for output in (standings.tabulate(), comparison, comparison.table(), lu.Sweep("", {"equal": comparison}).table()):
+        text = " ".join(str(output).split())
+        assert "limited these runs (time that Python was busy: 95% in busy), so " in text
+        assert bool(re.search("so pass (cuda_graphs=True|--cuda-graphs)", text)) != has_graphs
