@@ -67,7 +67,7 @@ def test_lessons_train_on_the_available_gpus(lessons, count, tmp_path):
         if lesson == "10":
             assert printed.count(f"'{DEVICE_TYPE}:{count - 1}']: test accuracy") == 2
             assert "LayUp, threads" in printed
-            assert re.search("LayUp, 2 workers +no .*LayUp, 2 workers +yes ", printed, re.DOTALL)
+            assert re.search("'LayUp, 2 workers', 'no'.*'LayUp, 2 workers', 'yes'", printed)
             assert ("LayUp, processes" in printed) == (count == 2)
         printed = printed.replace(setup.splitlines()[-1], "")  # The list of all devices, which a result may repeat.
         assert f"{DEVICE_TYPE}:{used - 1}" in printed, lesson
