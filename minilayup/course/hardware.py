@@ -145,7 +145,8 @@ class Hardware:
         """
         alone()
         task, batch_size, seconds = self.workload(workload)
-        defaults = {"devices": self.devices(method.max_devices), "batch_size": batch_size, "cuda_graphs": "auto"}
+        devices = self.devices(method.max_devices)
+        defaults: dict[str, Any] = {"devices": devices, "batch_size": batch_size, "cuda_graphs": "auto"}
         if not options.keys() & {"samples", "epochs"}:
             defaults["seconds"] = seconds
         options = defaults | options
