@@ -502,6 +502,7 @@ def test_results_json_has_the_settings_to_reproduce_the_race(small_race: tuple[P
     out, _ = small_race
     saved = json.loads((out / "results.json").read_text(encoding="utf-8"), parse_constant=pytest.fail)
     assert saved["arguments"] == {
+        "cuda_graphs": "auto",
         "workers": 2,
         "model": "small-mlp",
         "samples": 640,
