@@ -16,6 +16,7 @@ from minilayup.display.table import Table
 
 ROUNDS = 5
 SECONDS = 1.0
+STARTING_STEPS = 16
 DATA = torch.zeros(512, 3, 32, 32), torch.arange(512) % 10
 BATCH = DATA[0][:2], DATA[1][:2]
 TASK = lu.Task(lu.models.resnet18(10, 3), DATA, BATCH, lu.tasks.classification_loss)
@@ -48,9 +49,11 @@ def measure_loop() -> float:
 
 
 def measure_method(method: lu.Method, **options: Any) -> float:
-    """Return the steps per second of all of a method's threads together."""
-    options |= {"batch_size": 2, "rule": lu.rules.SGD(1e-4, 0.9), "evaluate_every": 10**9, "progress": False}
-    return lu.train(TASK, method, seconds=SECONDS, score_worker0=False, **options).samples_per_second / 2
+    """Return the steps per second of all of a method's threads together, once they have created their views."""
+    options |= {"batch_size": 2, "rule": lu.rules.SGD(1e-4, 0.9), "score_worker0": False, "progress": False}
+    result = lu.train(TASK, method, seconds=SECONDS, evaluate_every=[2 * STARTING_STEPS, 10**9], **options)
+    _, start, end = result.points
+    return (end.samples - start.samples) / 2 / (end.seconds - start.seconds)
 
 
 def main(selection: str = "") -> None:

@@ -10,6 +10,7 @@ belongs to the layer. All threads that update one replica therefore share the st
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, fields, replace
+from operator import attrgetter
 from types import NoneType
 from typing import Any, NamedTuple
 
@@ -28,6 +29,8 @@ __all__ = ["SGD", "AdamW", "Constant", "Cosine", "Rule", "Schedule", "Step", "Wa
 
 STEP_TABLE_SIZE = 1024  # Step counts that one kernel creates on a GPU, see `_get_device_steps`.
 _ONE = torch.ones((), dtype=torch.float32, device="cpu")  # Adding a Python number would create a tensor each time.
+_is_sparse = attrgetter("is_sparse")
+_get_dtype = attrgetter("dtype")
 
 
 @dataclass(frozen=True)
@@ -149,6 +152,14 @@ def match_layout(tensor: Tensor, grad: Tensor) -> Tensor:
     return torch.empty_like(tensor).copy_(grad)
 
 
+def match_layouts(tensors: list[Tensor], grads: list[Tensor]) -> list[Tensor]:
+    """Apply `match_layout` to several gradients. Usually all match, which takes no Python call per tensor to see."""
+    for get in (Tensor.stride, _get_dtype):
+        if list(map(get, grads)) != list(map(get, tensors)):
+            return list(map(match_layout, tensors, grads))
+    return grads
+
+
 def _format_rule(rule: SGD | AdamW) -> str:
     """Return the ``repr`` of a dataclass, with ``fused`` only if it is set. Stored results contain this text."""
     names = [item.name for item in fields(rule) if item.name != "fused" or rule.fused is not None]
@@ -226,13 +237,10 @@ class SGD(Rule):
 
         # One kernel takes only dense gradients, and either initializes all momentum buffers or none.
         is_first_step = bool(self.momentum) and not state[0].initialized[0]
-        dense, buffers = [], []
-        for tensor, grad, slot in zip(tensors, grads, state):
-            if grad.is_sparse or (self.momentum and slot.initialized[0] == is_first_step):
-                return self._apply_separately(tensors, grads, state, lr)
-            dense.append(match_layout(tensor, grad))
-            if self.momentum:
-                buffers.append(slot.momentum)
+        buffers = [slot.momentum for slot in state if slot.initialized[0] != is_first_step] if self.momentum else []
+        if any(map(_is_sparse, grads)) or (self.momentum and len(buffers) < len(state)):
+            return self._apply_separately(tensors, grads, state, lr)
+        dense = match_layouts(tensors, grads)
 
         if tensors[0].dtype.is_complex:  # Tensor.is_complex() would release the GIL.
             tensors, dense, buffers = map(_view_as_real, (tensors, dense, buffers))
@@ -384,7 +392,7 @@ class AdamW(Rule):
         torch._foreach_add_(steps, [_ONE] * len(steps))
         if not tensors[0].is_cpu:
             steps = _get_device_steps(state, tensors[0].device)
-        grads = list(map(match_layout, tensors, grads))
+        grads = match_layouts(tensors, grads)
         if tensors[0].dtype.is_complex:
             tensors, grads, exp_avgs, exp_avg_sqs = map(_view_as_real, (tensors, grads, exp_avgs, exp_avg_sqs))
         torch._fused_adamw_(tensors, grads, exp_avgs, exp_avg_sqs, [], steps, **options)

@@ -49,7 +49,7 @@ def create_stream(device: torch.device) -> Stream:
 
 def get_current_stream(device: torch.device) -> Any:
     """Return the stream on which the calling thread launches work for a GPU."""
-    return torch.get_device_module(device).current_stream(device)
+    return torch.get_device_module(device).current_stream(device.index)
 
 
 @contextmanager

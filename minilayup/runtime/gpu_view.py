@@ -92,9 +92,7 @@ class GPUView(core.GPUView, View):
     def seconds(self) -> float:
         """Wait for the `View`'s CUDA stream and return the wall-clock time. CPU time would not reflect GPU work."""
         with get_device_module(self.device).stream(self.stream):
-            wait = record_completion(self.device)
-        with self.launch_lock.released():
-            wait()
+            self.launch_lock.wait_for(record_completion(self.device))
         return time.perf_counter()
 
     def _load(self, batch: Batch) -> Batch:
@@ -105,6 +103,7 @@ class GPUView(core.GPUView, View):
         if self.has_loss:
             self._shared.launches.add(self, self.batch, self._copy_loss_to_host())
         super()._finish_batch()
+        self.launch_lock.end_batch()
 
     def _copy_loss_to_host(self) -> Callable[[], float]:
         """Start copying the batch's loss from the GPU, and return a function that waits for the value."""
@@ -112,10 +111,10 @@ class GPUView(core.GPUView, View):
         copies = [torch.empty_like(loss, device="cpu", pin_memory=True) for loss in self._losses]
         for copy, loss in zip(copies, self._losses):
             copy.copy_(loss, non_blocking=True)
-        wait_for_copies = record_completion(self.device)
+        copied = record_completion(self.device)
 
         def read_loss() -> float:
-            wait_for_copies()
+            self.launch_lock.wait_for(copied)
             return sum(copy.item() for copy in copies) / len(copies)
 
         return read_loss

@@ -91,22 +91,27 @@ class GraphView(GPUView):
     def forward(self, batch: Batch) -> Tensor:
         self._signature = self._signature or get_signature(self.passes.batch)
         self._is_replaying = get_signature(batch.data) == self._signature
-        if not self._is_replaying:
-            self.eager_batches += 1
-            return super().forward(batch)
-        self.replayed_batches += 1
-        with self.launch_lock:
-            return super().forward(batch)
+        self.replayed_batches += self._is_replaying
+        self.eager_batches += not self._is_replaying
+        self._prepare_launch()
+        return super().forward(batch)
 
-    def _backpropagate(self, loss: Any) -> None:
-        if not self._is_replaying:
-            return super()._backpropagate(loss)
-        with self.launch_lock:
-            super()._backpropagate(loss)
+    def backward(self, loss: Any) -> None:
+        self._prepare_launch()
+        super().backward(loss)
 
-    def _copy_to_stash(self) -> None:
-        if not self._is_replaying:  # The graphs have a stash of their own.
-            super()._copy_to_stash()
+    def _prepare_launch(self) -> None:
+        if self._is_replaying:
+            self.launch_lock.take()
+        else:  # The model's code may wait for anything.
+            self.launch_lock.leave()
+
+    def _load(self, batch: Batch) -> Batch:
+        return batch if self._is_replaying else super()._load(batch)  # The batch is on the GPU, and is only copied.
+
+    def _prepare_module(self) -> None:
+        if not self._is_replaying:  # The graphs have their own gradients and stash.
+            super()._prepare_module()
 
     def _compute_loss(self, module: nn.Module, data: Any) -> Tensor:
         if not self._is_replaying:

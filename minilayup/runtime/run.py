@@ -116,7 +116,6 @@ class Run:
             holding another copy. Engines choose this for built-in methods, which do not read it during training.
         pass_lock: Lock for computations of a model that is not thread-safe (see `Traits`), otherwise a no-op. Never
             hold it while waiting for another thread.
-        launch_lock: Lock with which the threads of a process take turns to launch CUDA graphs, otherwise a no-op.
         update_locks: Reentrant locks that threads hold while they change weights or buffers. An evaluation takes all.
         replicas: Replicas created so far.
         model_states: The state that the threads' passes change outside the replicas.
@@ -169,7 +168,6 @@ class Run:
 
         self.keeps_initial_weights = True
         self.pass_lock: threading.Lock | NoLock = NoLock()
-        self.launch_lock = View.launch_lock
         self.update_locks: list[AbstractContextManager[Any]] = []
         self.replicas: list[Replica] = []
         self._constants: dict[tuple[str, torch.device], Tensor] = {}  # Frozen weights that replicas share.
@@ -289,7 +287,7 @@ class Run:
             replica.loss_scale, self.plan.max_grad_norm, self.plan.max_layer_grad_norm, self._on_warning
         )
         view.pass_lock = self.pass_lock
-        view.launch_lock = self.launch_lock
+        view.launch_lock = self.clock.launch_lock
         if on_all_layers is None and update == "block" and on_layer == self.write:
             on_all_layers = self.step
         view.on_all_layers = on_all_layers
@@ -396,6 +394,10 @@ class Run:
         self.clock.program.step = index
         task = self.task
         device = self.device(worker)
+        if task.train.is_dataset:  # It may take long, whereas selecting rows of tensors only launches kernels.
+            self.clock.launch_lock.leave()
+        else:
+            self.clock.launch_lock.take()
         prefetcher = task.train._prefetcher
         if prefetcher is not None and type(task).batch is Task.batch:  # A subclass may ask for other samples.
             with self._measure_wait():
@@ -444,17 +446,21 @@ class Run:
         assert view.batch is not None
         layers = list(grads)
         values = list(grads.values())
-        if view.update == "manual" and (view.transform.is_active or view.replica.device.type != "cpu"):
-            # Workers may share the results of an all-reduce, and fused kernels declare their gradients as outputs.
+        rule = self.rule.at(view.batch.samples)
+        may_modify = view.transform.is_active or (view.replica.device.type != "cpu" and not rule._can_join_layers())
+        if view.update == "manual" and may_modify:
+            # Workers may share the results of an all-reduce. The transform changes them, and so may a user's optimizer.
             present = [grad for layer_grads in values for grad in layer_grads if grad is not None]
             # Multiplying by 1 copies all gradients in one kernel, whereas clone() would launch one for each.
             copies = iter(torch._foreach_mul(present, 1) if present else ())
             values = [[None if grad is None else next(copies) for grad in layer_grads] for layer_grads in values]
+            self.clock.launch_lock.leave()  # Clipping by the global norm waits for the GPU.
             view.transform(values)
         if states is not None:
             states = [states[layer.index] for layer in layers]
 
-        self.rule.at(view.batch.samples).step_all(layers, values, self.lr(view.batch) * scale, states)
+        self.clock.launch_lock.take()
+        rule.step_all(layers, values, self.lr(view.batch) * scale, states)
         for layer in layers:
             layer.writes[view.program.index] += 1
 
@@ -579,6 +585,7 @@ class Run:
         Returns:
             A handle whose ``merge()`` waits for the incoming message and merges it.
         """
+        self.clock.launch_lock.leave()  # The push-sum weights travel through the GPU, which makes this thread wait.
         replica = self.replicas[worker]
         start = self.clock.now()
         self.charge_send(count_bytes(replica.flats))

@@ -14,8 +14,8 @@ from ..weights.copying import copy_model
 from ..weights.gradients import GradientTransform
 from ..weights.hooks import Gradients, Grads
 from ..weights.replica import Layer, Replica
-from .gpu.launch_lock import LaunchLock
 from .scheduling.budget import Batch
+from .scheduling.launch_lock import LaunchLock
 from .scheduling.threads import Program
 
 # Kinds of pass other than "forward" and "backward". Traces store these strings.
@@ -107,7 +107,7 @@ class View(core.View):
         transform: Loss scaling and clipping, applied before ``on_layer`` receives the gradients.
         on_all_layers: Optional callback ``(view, grads by layer)`` that replaces ``on_layer`` after the backward pass.
         pass_lock: Lock that the view holds while it computes, but not during its callbacks. See `Run.pass_lock`.
-        launch_lock: Lock that the view holds while it replays a pass, except while it waits. See `Run.launch_lock`.
+        launch_lock: The run's `Clock.launch_lock`.
         rewind_guard: Context for backward passes. It rejects activation checkpointing that would need ``pass_lock``.
         observer_state: Per-view data that belongs to the observer.
     """
@@ -192,8 +192,11 @@ class View(core.View):
         self.batch = batch
         self._losses = []
         self.transform.begin()
-        self._hooks.clear()
         self.observer.on_batch_start(self)
+        self._prepare_module()
+
+    def _prepare_module(self) -> None:
+        self._hooks.clear()
         self._copy_to_stash()
 
     def forward(self, batch: Batch) -> Tensor:
@@ -272,7 +275,8 @@ class View(core.View):
 
     def _on_remaining_gradients(self, by_index: dict[int, Grads]) -> None:
         """Pass on the gradients that remain after the backward pass, last layer first."""
-        if self.update != "manual":
+        if self.update != "manual" and self.transform.is_active:
+            self.launch_lock.leave()  # Clipping by the global norm waits for the GPU.
             self.transform([by_index[index] for index in sorted(by_index)])
         if self.on_all_layers is None:
             for index, grads in by_index.items():

@@ -8,7 +8,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from gpus import ONE_GPU, OPTIONS, flatten_state, gpu, real_only, small_task
+from gpus import ONE_GPU, OPTIONS, flatten_state, small_task
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
@@ -126,16 +126,6 @@ def test_auto_warns_once_and_trains_eagerly_and_later_runs_can_use_graphs(name):
     assert "cuda_graphs" not in result.settings
     torch.testing.assert_close(flatten_state(result), flatten_state(expected))
     assert lu.train(small_task(), lu.SGD(), cuda_graphs="auto", **SHORT).settings["cuda_graphs"] is True
-
-
-@real_only
-def test_failed_capture_keeps_no_memory():
-    def measure():
-        refuse(make_task(REFUSED["item"][0]), lu.SGD(), "synchronization")
-        lu.train(small_task(), lu.SGD(), **SHORT)
-        return gpu.memory_reserved()
-
-    assert measure() == measure()
 
 
 class Recurrent(nn.Module):

@@ -7,7 +7,16 @@ import pytest
 from gpus import ONE_GPU, TWO_GPUS
 
 pytest.importorskip("torch_pretend", reason="needs the simulated GPU's scheduler: make test-gpu")
-from timed import OPTIONS, WORLD, TimedSGD, controlled, get_executed_staleness, get_idle_share, make_task
+from timed import (
+    OPTIONS,
+    WORLD,
+    ControlledClock,
+    TimedSGD,
+    controlled,
+    get_executed_staleness,
+    get_idle_share,
+    make_task,
+)
 
 import minilayup as lu
 from minilayup.course import timeline
@@ -16,6 +25,7 @@ STEP = 0.15
 SHARES = {"equal": (1,) * 8, "two layers": (1, 1), "heavy input": (8, 1, 1, 1), "heavy output": (1, 1, 1, 8)}
 SHARES["short layers"] = (1, 0.001) * 4  # As BatchNorm after a convolution. A thread need not wait for these.
 shapes = pytest.mark.parametrize("shares", SHARES.values(), ids=SHARES)
+graphs = pytest.mark.parametrize("cuda_graphs", [False, True], ids=["eager", "graphs"])
 
 
 @pytest.fixture(autouse=True)
@@ -29,19 +39,22 @@ def train(method, devices=ONE_GPU, batches=24, shares=SHARES["equal"], **options
     return lu.train(make_task(STEP, shares), method, devices=devices, **options)
 
 
+@graphs
 @shapes
 @pytest.mark.parametrize("method", [lu.Hogwild(3, update="layer"), lu.Hogwild(4), lu.PDASGD(1, 2)], ids=str)
-def test_staleness_is_that_of_the_order_of_execution(scheduler, method, shares):
-    result = train(method, shares=shares)
+def test_staleness_is_that_of_the_order_of_execution(scheduler, method, shares, cuda_graphs):
+    result = train(method, shares=shares, cuda_graphs=cuda_graphs)
     assert result.trace.mean_staleness() == pytest.approx(get_executed_staleness(scheduler.log), rel=0.05)
 
 
+@graphs
 @shapes
 @pytest.mark.parametrize("trace", [True, False])
 @pytest.mark.parametrize(("method", "steps"), [(lu.SyncSGD(2), 2), (lu.LocalSGD(2, 4), 1.25)], ids=str)
-def test_link_delay_starts_after_the_computation(method, steps, shares, trace):
+def test_link_delay_starts_after_the_computation(method, steps, shares, trace, cuda_graphs):
     size = sum(parameter.nbytes for parameter in make_task(STEP, shares).model().parameters())
-    result = train(method, TWO_GPUS, 16, shares, link=lu.Link(bandwidth=size / STEP), trace=trace)
+    link = lu.Link(bandwidth=size / STEP)
+    result = train(method, TWO_GPUS, 16, shares, link=link, trace=trace, cuda_graphs=cuda_graphs)
     assert (result.seconds - result.points[-1].averaging_seconds) / 8 == pytest.approx(steps * STEP, rel=0.1)
 
 
@@ -81,33 +94,35 @@ def test_only_a_trace_or_a_link_paces_and_its_events_do_not_spin(scheduler):
 
 
 @pytest.mark.ci_cases("LayUp*", "PDASGD*")
+@graphs
 @pytest.mark.parametrize("trace", [True, False])
 @pytest.mark.parametrize("method", [lu.SyncSGD(4), lu.Hogwild(4), lu.PDASGD(2, 2), lu.LayUp(3)], ids=str)
-def test_no_work_runs_off_the_clock_during_evaluations(method, trace):
-    result = train(method, batches=40, evaluate_every=16, trace=trace)
+def test_no_work_runs_off_the_clock_during_evaluations(method, trace, cuda_graphs):
+    result = train(method, batches=40, evaluate_every=16, trace=trace, cuda_graphs=cuda_graphs)
     assert len(result.points) > 5
     assert result.seconds == pytest.approx(40 * STEP, rel=0.02)
 
 
 @pytest.mark.parametrize("trace", [True, False])
 @pytest.mark.parametrize("workers", [1, 3])
-def test_straggler_multiplies_only_its_own_compute(workers, trace):
+@graphs
+def test_straggler_multiplies_only_its_own_compute(monkeypatch, workers, trace, cuda_graphs):
     delays = []
 
-    class Spy(lu.Hogwild):
-        def programs(self, run):
-            sleep = run.clock.sleep
-            run.clock.sleep = lambda seconds: (delays.append(seconds), sleep(seconds))
-            return super().programs(run)
+    def sleep(clock, seconds, original=ControlledClock.sleep):
+        delays.append(seconds)
+        original(clock, seconds)
 
-    train(Spy(workers), slow={0: 4.0}, trace=trace)
+    monkeypatch.setattr(ControlledClock, "sleep", sleep)
+    train(lu.Hogwild(workers), slow={0: 4.0}, trace=trace, cuda_graphs=cuda_graphs)
     assert median(delays[::2]) == pytest.approx(3 * STEP / 3, rel=0.07)
     assert median(delays[1::2]) == pytest.approx(3 * STEP * 2 / 3, rel=0.07)
 
 
+@graphs
 @shapes
-def test_timeline_shows_the_execution(shares):
-    result = train(lu.SyncSGD(2), TWO_GPUS, shares=shares, slow={0: 3.0})
+def test_timeline_shows_the_execution(shares, cuda_graphs):
+    result = train(lu.SyncSGD(2), TWO_GPUS, shares=shares, slow={0: 3.0}, cuda_graphs=cuda_graphs)
     _, fast = timeline.extract_spans(result)
     for kind, seconds in (("forward", STEP / 3), ("backward", STEP * 2 / 3)):
         assert median(span.end - span.start for span in fast if span.kind == kind) == pytest.approx(seconds, rel=0.05)
@@ -152,3 +167,13 @@ def test_two_stragglers_do_not_multiply_their_waiting_for_each_other():
 
     result = train(Overlapped(2), TWO_GPUS, slow={0: 4.0, 1: 2.0})
     assert result.seconds / 12 == pytest.approx(4 * STEP, rel=0.07)
+
+
+def test_result_says_when_the_host_has_limited_it_and_graphs_remove_that_limit():
+    assert not train(lu.Hogwild(2)).is_host_limited
+    WORLD.host_seconds = STEP
+    eager, replayed = (train(lu.Hogwild(2), cuda_graphs=value) for value in (False, True))
+    assert "the host limited this run" in eager.summary()
+    assert "cuda_graphs=True" in eager.summary()
+    assert "host" not in replayed.summary()
+    assert replayed.seconds == pytest.approx(24 * STEP, rel=0.05)

@@ -60,7 +60,16 @@ class ControlledClock(clocks.VirtualClock, clocks.RealClock):
         self._done.wait()
         WORLD.clock = None
 
+    def _switch(self):
+        assert self.launch_lock._owner is None, "A thread waits for its GPU, and keeps the others from launching."
+        super()._switch()
+
+    def block(self, key):
+        self.launch_lock.leave()
+        super().block(key)
+
     def sleep(self, seconds):
+        self.launch_lock.leave()
         end = self.now() + seconds
         while (remaining := end - self.now()) > 1e-9:
             WORLD.sleep(remaining)

@@ -20,6 +20,8 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 import minilayup as lu
 from minilayup import core
 from minilayup.host.process_state import get_worker_environment
+from minilayup.runtime.gpu.streams import release_gpu_memory
+from minilayup.runtime.graph_view import GraphView
 from tests.null_cuda import memory
 
 GPUS = ["cuda:0", "cuda:1"]
@@ -28,17 +30,32 @@ DATA = torch.zeros(512, 3, 8, 8), torch.arange(512) % 10
 BATCH = DATA[0][:2], DATA[1][:2]
 MODEL = lu.models.resnet18(10, 3)
 LOSS = lu.tasks.classification_loss
+LAYUP = lu.LayUp(2, probability=1.0)
 
 
 def train_in_core(devices):
     core.train(MODEL, LOSS, [BATCH] * STEPS, core.layup, workers=2, devices=devices, momentum=0.9)
 
 
-def train_in_runtime(devices, **options):
+def train_in_runtime(devices, method=LAYUP, **options):
     options |= {"batch_size": 2, "rule": lu.rules.SGD(0.01, 0.9), "evaluate_every": 10**9, "progress": False}
     task = lu.Task(MODEL, DATA, BATCH, LOSS)
-    result = lu.train(task, lu.LayUp(2, probability=1.0), samples=2 * STEPS, devices=devices, **options)
-    assert result.merges == 2 * STEPS * len(result.trace.layers)
+    result = lu.train(task, method, samples=2 * STEPS, devices=devices, **options)
+    assert result.merges == (2 * STEPS * len(result.trace.layers) if method is LAYUP else 0)
+
+
+def refuse_synchronization():
+    """Return the error for a loss that waits for the GPU, which PyTorch's capture code must survive.
+
+    Also return the GPU memory that is still reserved after the error.
+    """
+    task = lu.Task(MODEL, DATA, BATCH, lambda model, batch: LOSS(model, batch) + batch[1].sum().item())
+    try:
+        lu.train(task, lu.SGD(), samples=2, batch_size=2, devices=GPUS[:1], cuda_graphs=True, progress=False)
+    except lu.ArgumentError as error:
+        message = str(error)
+    release_gpu_memory([torch.device(GPUS[0])])
+    return message, torch.cuda.memory_reserved(GPUS[0])
 
 
 def train_with_ddp(devices):
@@ -83,8 +100,8 @@ def train_in_loop():
     return sum(transport.merges)
 
 
-def count_per_step(train):
-    """Return the median Python calls and GPU launches of a thread, from one call of the loss to the next."""
+def count_per_step(train, marker=LOSS):
+    """Return the median Python calls and GPU launches of a thread, from one call of ``marker`` to the next."""
     get_launches = ctypes.CDLL(os.environ["LD_PRELOAD"]).get_launches
     threads = []
 
@@ -97,7 +114,7 @@ def count_per_step(train):
             nonlocal calls
             if event == "call":
                 calls += 1
-                if frame.f_code is LOSS.__code__:
+                if frame.f_code is marker.__code__:
                     marks.append({"calls": calls, "launches": get_launches()})
 
         sys.setprofile(profile)
@@ -119,6 +136,7 @@ if __name__ == "__main__":
 
     train_in_core(GPUS[1:])
     train_in_runtime(GPUS[1:])
+    train_in_runtime(GPUS[1:], cuda_graphs=True)
     contexts = [torch._C._cuda_hasPrimaryContext(index) for index in range(2)]
     runs = {
         "core": train_in_core,
@@ -128,6 +146,9 @@ if __name__ == "__main__":
         "ddp": train_with_ddp,
     }
     counts = {name: count_per_step(train) for name, train in runs.items()}
-    print(
-        json.dumps({"contexts": contexts, "counts": counts, "merges": lu.launch(train_in_loop, 2), **memory.measure()})
-    )
+    refusals = [refuse_synchronization() for _ in range(2)]
+    runs["sync"] = partial(runs["fast"], method=lu.SyncSGD(2))
+    for name in ("default", "fast", "sync"):
+        counts[f"{name} graphs"] = count_per_step(partial(runs[name], cuda_graphs=True), GraphView.forward)
+    report = {"contexts": contexts, "counts": counts, "refusals": refusals, "merges": lu.launch(train_in_loop, 2)}
+    print(json.dumps(report | memory.measure()))

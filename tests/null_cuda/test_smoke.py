@@ -10,7 +10,9 @@ import pytest
 
 from . import build
 
-MAX_CALLS = {"core": 2_500, "default": 4_500, "fast": 1_800}  # Python calls per ResNet-18 step.
+MAX_CALLS = {"core": 2_500, "default": 4_100, "fast": 1_600}  # Python calls per ResNet-18 step.
+MAX_CALLS_WITH_GRAPHS = {"default graphs": 3_400, "fast graphs": 800, "sync graphs": 700}
+MAX_LAUNCHES_WITH_GRAPHS = {"default graphs": 470, "fast graphs": 120, "sync graphs": 15}
 
 
 @pytest.mark.slow
@@ -31,6 +33,12 @@ def test_both_drivers_and_a_custom_loop_run_on_cuda(tmp_path):
         assert 1_000 < report["counts"][name]["calls"] <= limit, name
     launches = {name: counts["launches"] for name, counts in report["counts"].items()}
     assert 400 < launches["fast"] <= launches["ddp"] < launches["default"]
+    for name, limit in MAX_CALLS_WITH_GRAPHS.items():
+        assert 200 < report["counts"][name]["calls"] <= limit, name
+        assert 2 < launches[name] <= MAX_LAUNCHES_WITH_GRAPHS[name], name
+    (message, reserved), (_, reserved_later) = report["refusals"]
+    assert "synchronization" in message
+    assert reserved_later <= reserved
 
     assert report["cache"] < 0.5  # Of the 1 GiB that a batch takes.
     assert report["moved"] == []

@@ -488,6 +488,12 @@ bool is_out(const c10::Argument& parameter) {
   return parameter.kwarg_only() && parameter.alias_info() && parameter.alias_info()->isWrite();
 }
 
+// A fused optimizer declares its gradients as outputs, but writes them only to unscale them (fused_adam_utils.cuh).
+bool is_only_read(const c10::FunctionSchema& schema, const c10::Argument& parameter, const torch::jit::Stack& stack) {
+  auto scale = schema.argumentIndexWithName("grad_scale");
+  return parameter.name() == "grads" && scale && stack[stack.size() - schema.arguments().size() + *scale].isNone();
+}
+
 // Raise if the operator's CUDA kernel would synchronize with the host.
 void check_capturable(const c10::OperatorHandle& operation, c10::ArrayRef<c10::IValue> arguments, Capture* capture) {
   const auto& name = operation.schema().name();
@@ -578,7 +584,7 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
   for (auto i : c10::irange(given)) {
     auto& value = (*stack)[begin + i];
     auto* alias = parameters[i].alias_info();
-    bool write = alias && alias->isWrite();
+    bool write = alias && alias->isWrite() && !is_only_read(schema, parameters[i], *stack);
     if (value.isTensor()) original[i] = value.toTensor();
     if (value.isDevice()) value = c10::Device(c10::kCPU);
     change_tensors(value, [&](const at::Tensor& t) -> at::Tensor {

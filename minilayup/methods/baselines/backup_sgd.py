@@ -57,6 +57,7 @@ class BackupSGD(Method):
 
         def contribute(view: View, grads: dict[Layer, Grads], step: int) -> bool:
             """Add gradients to the sum unless they are too late, and return whether they complete the step."""
+            run.clock.launch_lock.leave()  # This waits for the GPU.
             with run.counter_lock:
                 if step != steps[0] or arrived[0] == quorum:
                     return False

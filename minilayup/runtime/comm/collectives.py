@@ -103,6 +103,7 @@ class Collectives:
         all-reduce has completed.
         """
         self.count_all_reduce(worker, count_bytes(tensors))
+        self._clock.launch_lock.take()
         with self._clock.lock:
             key = (bucket, self._started_reductions[worker, bucket])
             self._started_reductions[worker, bucket] += 1

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ...core.all_reduce import AllReduce
 from ...weights.memory import count_bytes
+from ..gpu.packing import Layout, find_layout, pack, unpack
 from ..gpu.streams import check_arrival, is_gpu
 from ..scheduling.threads import Clock
 from .links import Network
@@ -38,21 +39,40 @@ class Delivery(NamedTuple):
 
 
 class SharedReduction(AllReduce):
-    """An `AllReduce` between threads that takes time on a simulated network, and launches few GPU operations."""
+    """An `AllReduce` between threads that takes time on a simulated network, and launches few GPU operations.
+
+    On GPUs, each worker contributes its tensors as one, so that handing them over takes one copy and one event.
+    """
 
     def __init__(self, clock: Clock, network: Network | None, workers: int) -> None:
         super().__init__(clock, workers)
         self._clock = clock
         self._network = network
         self._completion_time = 0.0  # includes the simulated network delay
+        self._layouts: dict[int, Layout | None] = {}  # Of each worker's tensors, if they are packed.
+        self._means_layout: Layout | None = None
+        self._unpacked: dict[Tensor, list[Tensor | None]] = {}  # Workers on one GPU share the means.
+
+    def add(self, worker: int, tensors: Sequence[Tensor | None]) -> bool:
+        layout = self._layouts[worker] = find_layout(tensors)
+        return super().add(worker, tensors if layout is None else [pack(tensors)])
 
     def wait(self) -> list[Any]:
         """Wait for all workers and the simulated network, then return each tensor's mean on the caller's device."""
-        means = self.get_means(self._clock.program.worker)
+        means: list[Any] = self.get_means(self._clock.program.worker)
+        if self._means_layout is not None:
+            (flat,) = means
+            self._clock.launch_lock.take()
+            means = self._unpacked.get(flat) or self._unpacked.setdefault(flat, unpack(flat, self._means_layout))
         self._clock.sleep_until(self._completion_time)
         return means
 
     def _average(self, inputs: list[list[Any]]) -> list[Tensor | None]:
+        layouts = [self._layouts[worker] for worker in range(len(inputs))]
+        if layouts.count(layouts[0]) == len(layouts):
+            self._means_layout = layouts[0]
+        else:  # For example, the batches have used different layers.
+            inputs = [own if layout is None else unpack(own[0], layout) for own, layout in zip(inputs, layouts)]
         means = _average(inputs)
         if self._network is not None:
             self._completion_time = self._network.all_reduce(count_bytes(means), len(inputs))

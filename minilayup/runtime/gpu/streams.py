@@ -11,6 +11,7 @@ from functools import cache
 from typing import Any
 
 import torch
+from torch import accelerator
 
 from ...core import gpu as core
 from ...core.gpu import TensorHandoff as TensorHandoff
@@ -99,6 +100,29 @@ def bind_to_stream(
     return run_and_synchronize
 
 
+class _StreamSwitch:
+    """`minilayup.core.gpu.use_stream` with fewer calls, for gossip, which switches streams for every layer.
+
+    The first stream must belong to the current GPU.
+    """
+
+    def __init__(self, streams: list[torch.Stream]) -> None:
+        self._streams = streams
+        self._previous: list[torch.Stream] = []
+
+    def __enter__(self) -> None:
+        for stream in self._streams:
+            previous = accelerator.current_stream(stream.device_index)
+            stream.wait_stream(previous)
+            self._previous.append(previous)
+        for stream in self._streams:
+            accelerator.set_stream(stream)
+
+    def __exit__(self, *_: object) -> None:
+        for previous in reversed(self._previous):
+            accelerator.set_stream(previous)  # This also selects the stream's GPU.
+
+
 class SideStreams(core.SideStreams):
     """`minilayup.core.gpu.SideStreams` that come from a run's stream allocator, and that workers can share.
 
@@ -118,12 +142,22 @@ class SideStreams(core.SideStreams):
         self._streams = streams
         self._in_order = in_order
         self._lock = threading.RLock()
+        self._selected: dict[tuple[int, tuple[torch.device, ...]], list[torch.Stream]] = {}
 
     def __call__(self, worker: int, *devices: torch.device) -> AbstractContextManager[object]:
         """Return a context that launches work for ``devices`` on a worker's side streams. See `use`."""
+        streams = self._selected.get((worker, devices))
+        if streams and streams[0].device_index == accelerator.current_device_index():
+            return _StreamSwitch(streams)
         if not is_gpu(devices[0]):
             return nullcontext()
-        return self._use_exclusively(*devices) if self._in_order else self.use(worker, *devices)
+        if self._in_order:
+            return self._use_exclusively(*devices)
+        if streams is None:
+            with self.use(worker, *devices):  # Creates the streams. As torch.Stream objects, they have faster methods.
+                gpus = core.select_gpus(devices)
+                self._selected[worker, devices] = [accelerator.current_stream(gpu.index) for gpu in gpus]
+        return self.use(worker, *devices)
 
     @contextmanager
     def _use_exclusively(self, *devices: torch.device) -> Iterator[None]:
@@ -152,13 +186,11 @@ def create_blocking_event(device: torch.device) -> Any:
     return get_device_module(device).Event(**{} if device.type == "xpu" else {"blocking": True})  # XPU has no option.
 
 
-def record_completion(device: torch.device) -> Callable[[], object]:
-    """Return a function that blocks until the work now queued on the device's current CUDA stream has completed."""
-    if not is_gpu(device):
-        return lambda: None
+def record_completion(device: torch.device) -> Any:
+    """Return an event that completes with the work that is now queued on a GPU's current CUDA stream."""
     event = create_blocking_event(device)
     event.record(get_current_stream(device))
-    return event.synchronize  # type: ignore[no-any-return]
+    return event
 
 
 @contextmanager

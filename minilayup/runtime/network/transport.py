@@ -85,7 +85,7 @@ class MeshTransport(LinkTransport):
         device = self.replica.layers[layer].flat.device
         if (self._launched.get(layer), layer) in self._unacknowledged:
             # The thread may be a whole step ahead of its GPU. It would then skip sends that the link has time for.
-            record_completion(device)()
+            record_completion(device).synchronize()
             self._launched.clear()
         with self.side_streams(self.replica.worker, device):
             self._enqueue_layer(j, self.replica.layers[layer], writer)

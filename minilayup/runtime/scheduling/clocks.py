@@ -99,6 +99,7 @@ class RealClock(Clock):
         self.started = seconds
 
     def sleep(self, seconds: float) -> None:
+        self.launch_lock.leave()
         end = self.now() + seconds
         while True:
             if self._stopping.wait(seconds):

@@ -19,6 +19,7 @@ from ...core.threads import Deadlock as Deadlock
 from ...core.threads import Stop as Stop
 from ...core.threads import ThreadGroup
 from ...host.process_state import preserve_torch_state
+from .launch_lock import LaunchLock
 from .queues import Barrier, Queue
 
 TICK_SECONDS = 0.1
@@ -82,6 +83,7 @@ class Clock(ThreadGroup):
         started: Time at which the threads started, which is 0 unless they continue from a checkpoint.
         ended: Time at which the last thread ended, in this clock's seconds.
         thread_local: Thread-local storage whose ``program`` is the calling thread's `Program`.
+        launch_lock: Lock with which the threads take turns to launch CUDA graphs and updates, or else a no-op.
         on_ready: Callback that `run` invokes after all threads have warmed up, just before the clock starts.
         on_end: Callback that `run` invokes after all threads have ended, even after an error.
         on_pause: Callback that `run` invokes on its calling thread after `pause`. It must lead to a call of `resume`.
@@ -95,6 +97,7 @@ class Clock(ThreadGroup):
         self.started = 0.0
         self.ended = 0.0
         self.thread_local = threading.local()
+        self.launch_lock = LaunchLock(is_enabled=False)
 
         self._barriers: list[Barrier] = []
         self._done = threading.Event()  # Set when all programs have ended.
@@ -130,6 +133,10 @@ class Clock(ThreadGroup):
     def sleep(self, seconds: float) -> None:
         """Suspend the calling thread for ``seconds``."""
         raise NotImplementedError
+
+    def block(self, key: object) -> None:
+        self.launch_lock.leave()
+        super().block(key)
 
     def sleep_until(self, time: float) -> None:
         """Suspend the calling thread until the clock reaches ``time``, unless it already has."""
@@ -177,6 +184,7 @@ class Clock(ThreadGroup):
         """Block the calling thread until the clock is no longer paused."""
         while self._paused_at[0] != math.inf:
             self.check()
+            self.launch_lock.leave()
             with self._resumed:
                 if self.is_paused:
                     self._resumed.wait(self._poll_seconds)
@@ -303,7 +311,10 @@ class Clock(ThreadGroup):
 
     def _run_body(self, program: Program) -> None:
         self._on_program_start(program)
-        program.body()
+        try:
+            program.body()
+        finally:
+            self.launch_lock.leave()
 
     def _remove_thread(self) -> None:
         self.ended = self.now()

@@ -150,7 +150,7 @@ class _OperatorLog(TorchDispatchMode):
     supports_higher_order_operators = True
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self.calls: list[str] = []
         self.epsilon = 0.0
         self.problem = ""

@@ -13,7 +13,6 @@ from ...runtime.comm.collectives import Collectives
 from ...runtime.comm.links import as_network
 from ...runtime.comm.transport import LinkTransport, Transport
 from ...runtime.gpu.formats import Loss, apply_formats
-from ...runtime.gpu.launch_lock import LaunchLock
 from ...runtime.gpu.streams import bind_to_stream, is_gpu
 from ...runtime.gpu_view import GPUState, GPUView
 from ...runtime.graph_view import GraphState, GraphView
@@ -22,6 +21,7 @@ from ...runtime.model_state.tracking import TrackedLoss
 from ...runtime.run import Run
 from ...runtime.scheduling.budget import Budget
 from ...runtime.scheduling.clocks import RealClock
+from ...runtime.scheduling.launch_lock import LaunchLock
 from ...runtime.scheduling.stragglers import Slowdowns
 from ...runtime.scheduling.threads import Clock, Program
 from ...runtime.scheduling.trace import Trace
@@ -102,7 +102,7 @@ class Assembly:
         if not plan.traits.is_thread_safe and isinstance(clock, RealClock):
             self.run.pass_lock = threading.Lock()
         if plan.cuda_graphs and self._has_concurrent_passes():  # With pass_lock too, threads could deadlock.
-            self.run.launch_lock = LaunchLock(is_enabled=True)
+            clock.launch_lock = LaunchLock(is_enabled=True)
         self._custom_state: StateMonitor | None = None
 
     def programs(self, observer: Observer | None = None) -> list[Program]:
@@ -236,6 +236,7 @@ class Assembly:
         """Run and time a thread's function, then report the losses that it has not yet read from the GPU."""
         start = time.thread_time()
         body()
+        self.run.clock.launch_lock.leave()
         program.cpu_seconds = time.thread_time() - start
         self._gpu_state.launches.finish(program.index)
 

@@ -131,6 +131,7 @@ class Evaluator:
         """Pause the run for an evaluation if one is due, and wait for it. Training threads call this after a batch."""
         run = self.run
         while self.is_due:
+            run.clock.launch_lock.leave()
             with ExitStack() as locks:
                 for lock in run.update_locks:
                     locks.enter_context(lock)

@@ -132,10 +132,14 @@ class Recorder(Observer):
     def on_view_created(self, view: View) -> Callable[[int], None] | None:
         view.observer_state = PassState(read=[0] * len(view.layers))
         if not self.by_layer:
-            return None if len(self.slow) == 1 else lambda index: self.halt_if_paused(view)
+            return None if len(self.slow) == 1 else partial(self._halt_after_layer, view)
         if not self.atomic_forward:
             wrap_layers(view.module, view.replica, partial(self._call_forward, view))
         return partial(self.on_layer_computed, view, "backward")
+
+    def _halt_after_layer(self, view: View, index: int) -> None:
+        if self.clock.is_paused:
+            self.halt_if_paused(view)
 
     def on_batch_start(self, view: View) -> None:
         state: PassState = view.observer_state
@@ -286,27 +290,21 @@ class RealObserver(Recorder):
             if not stays_ahead:
                 state.event.record(view.stream)
             if not state.event.query():  # A short layer is done already, and waiting would release the GIL.
-                with view.launch_lock.released():
-                    state.event.synchronize()
+                view.launch_lock.wait_for(state.event)
             if stays_ahead:
                 state.event.record(view.stream)
             # A forward pass continues during a pause, because the loss may hold a lock that the evaluation needs.
             self.clock.count_paused_time()
 
-    def wait_for_device(self, view: Any) -> None:
+    def wait_for_device(self, view: View) -> None:
         if view.observer_state.is_paced:
-            wait = record_completion(view.replica.device)
-            with view.launch_lock.released():
-                wait()
+            view.launch_lock.wait_for(record_completion(view.replica.device))
 
     def halt_if_paused(self, view: View) -> None:
-        if not self.clock.is_paused:
-            return
-        with view.launch_lock.released():
-            if isinstance(view, GPUView):
-                view.seconds()
-                self.clock.count_paused_time()
-            self.clock.wait_while_paused()
+        if self.clock.is_paused and isinstance(view, GPUView):
+            view.seconds()
+            self.clock.count_paused_time()
+        self.clock.wait_while_paused()
 
     def on_pass_start(self, view: View, kind: str) -> None:
         self.halt_if_paused(view)
@@ -333,8 +331,7 @@ class RealObserver(Recorder):
         thread = view.program.index
         delay = (slowdown - 1) * self._measure_own_time(view, kind) - self._overslept[thread]
         start = self.clock.now()
-        with view.launch_lock.released():
-            self.clock.sleep(max(delay, 0.0))
+        self.clock.sleep(max(delay, 0.0))
         end = self.clock.now()
 
         self._overslept[thread] = end - start - delay
