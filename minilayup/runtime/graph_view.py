@@ -110,7 +110,7 @@ class GraphView(GPUView):
         return batch if self._is_replaying else super()._load(batch)  # The batch is on the GPU, and is only copied.
 
     def _prepare_module(self) -> None:
-        if not self._is_replaying:  # The graphs have their own gradients and stash.
+        if self._is_wrapped or not self._is_replaying:  # The graphs have their own gradients and stash.
             super()._prepare_module()
 
     def _compute_loss(self, module: nn.Module, data: Any) -> Tensor:

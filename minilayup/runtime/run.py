@@ -554,7 +554,8 @@ class Run:
     def all_reduce[T: Tensor | None](self, worker: int, tensors: Sequence[T]) -> list[T]:
         """Return the mean of each tensor over all workers, blocking until all have called this.
 
-        None counts as zeros. If all workers pass None for a tensor, its result is None.
+        None counts as zeros. If all workers pass None for a tensor, its result is None. The means may be parts of one
+        allocation, so clone any that you keep.
         """
         start = self.clock.now()
         self._charge_reduction(tensor.nbytes for tensor in tensors if tensor is not None)

@@ -277,6 +277,7 @@ def train(
                     f"The checkpoint {save} is of a finished run, so its result and settings are returned without "
                     "training. To train again, delete it or pass another save= path."
                 )
+                settings.pop("cuda_graphs", None)
                 settings |= get_saved_settings(state)
                 # Saving the checkpoint again would replace the settings that it was trained with by those of this call.
                 result = run_plan(

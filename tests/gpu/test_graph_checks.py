@@ -8,7 +8,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from gpus import ONE_GPU, OPTIONS, flatten_state, small_task
+from gpus import ONE_GPU, OPTIONS, TWO_GPUS, flatten_state, simulated_only, small_task
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
@@ -60,6 +60,12 @@ def remember_outside(model, x):
     return x + previous.to(x.device)
 
 
+def count_in_tensor(model, x):
+    if x.requires_grad:
+        x.register_hook(lambda grad: grad * (OUTSIDE["count"].add_(1) < 100))
+    return x
+
+
 def replace_buffer(model, x):
     model.mean = 0.9 * model.mean + 0.1 * x.detach().mean(0)
     return x - model.mean
@@ -80,6 +86,7 @@ REFUSED = {
     "itertools.count": (lambda model, x: x * (next(model.counter) < 100), "attribute 'counter'"),
     "global counter": (count_outside, "Python state, such as a counter"),
     "global tensor": (remember_outside, "a replay and of the eager passes differ"),
+    "tensor of a hook": (count_in_tensor, "updates a tensor outside the model"),
     "new buffer": (replace_buffer, "attribute 'mean'"),
     "new weights": (replace_weights, "attribute 'last.weight'"),
     "torch.rand": (drop_layer(lambda: torch.rand(())), "CPU generator"),
@@ -97,7 +104,7 @@ REFUSED = {
 
 
 def make_task(function):
-    OUTSIDE.update(steps=0, features=torch.zeros(16), kept=[])
+    OUTSIDE.update(steps=0, features=torch.zeros(16), kept=[], count=torch.zeros((), device=ONE_GPU[0]))
     task = small_task()
     return lu.Task(partial(Model, function), task.train, task.test, task.loss)
 
@@ -113,6 +120,28 @@ def refuse(task, method, message, **options):
 def test_model_is_refused_with_the_cause(name):
     function, message = REFUSED[name]
     refuse(make_task(function), lu.SGD(), message)
+    assert OUTSIDE["count"] == 0
+
+
+def test_synchronization_is_located():
+    refuse(make_task(REFUSED["item"][0]), lu.SGD(), r"test_graph_checks.py:\d+")
+
+
+@simulated_only
+def test_tensor_on_only_one_gpu_is_refused():
+    scale = torch.ones(16, device=TWO_GPUS[0])
+    task = make_task(lambda model, x: x * scale.to(x.device))
+    refuse(task, lu.SyncSGD(2), "another device", devices=TWO_GPUS)
+
+
+def test_fields_that_share_memory_are_not_separated_silently():
+    def loss(model, batch):
+        x, same, y = batch
+        return F.cross_entropy(model(x.mul_(3) + same), y)
+
+    task = small_task(batch_norm=False)
+    task = lu.Task(task.model, task.train, task.test, loss, task.accuracy, augment=lambda b, *_: (b[0], b[0], b[1]))
+    refuse(task, lu.SGD(), "a replay and of the eager passes differ")
 
 
 @pytest.mark.parametrize("name", ["counter", "item", "mask", "upload"])

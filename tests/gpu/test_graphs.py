@@ -277,7 +277,15 @@ def test_resumed_run_equals_the_eager_one_whatever_the_setting(tmp_path):
     assert resume(samples=0).settings["cuda_graphs"] is True  # Reading a result reports how it was trained.
 
 
-def test_capturing_changes_no_rng_state(tmp_path):
+@pytest.mark.parametrize("was_replayed", [False, True])
+def test_restart_of_a_finished_run_reports_how_it_was_trained(was_replayed, tmp_path):
+    train = partial(lu.train, small_task(), lu.SGD(), save=tmp_path / "run.pt", resume=True, **SHORT)
+    train(cuda_graphs=was_replayed)
+    with pytest.warns(UserWarning, match="finished run"):
+        assert train(cuda_graphs=not was_replayed).settings.get("cuda_graphs", False) == was_replayed
+
+
+def test_capturing_changes_no_rng_state():
     """The tests above compare the weights and buffers with those of eager runs."""
 
     def get_states(task):

@@ -22,6 +22,7 @@ from minilayup import core
 from minilayup.host.process_state import get_worker_environment
 from minilayup.runtime.gpu.streams import release_gpu_memory
 from minilayup.runtime.graph_view import GraphView
+from minilayup.weights.copying import copy_model
 from tests.null_cuda import memory
 
 GPUS = ["cuda:0", "cuda:1"]
@@ -42,6 +43,15 @@ def train_in_runtime(devices, method=LAYUP, **options):
     task = lu.Task(MODEL, DATA, BATCH, LOSS)
     result = lu.train(task, method, samples=2 * STEPS, devices=devices, **options)
     assert result.merges == (2 * STEPS * len(result.trace.layers) if method is LAYUP else 0)
+
+
+def train_with_frozen_weights():
+    """Capture a model and a teacher whose frozen weights are copy-on-write, which a capture rejects."""
+    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(192, 8), torch.nn.Linear(8, 10)).to(GPUS[0])
+    model[1].requires_grad_(False)
+    teacher = copy_model(model).requires_grad_(False)
+    task = lu.Task(model, DATA, BATCH, lambda module, batch: (module(batch[0]) - teacher(batch[0])).square().mean())
+    return lu.train(task, LAYUP, samples=8, batch_size=2, devices=GPUS[:1], cuda_graphs=True, progress=False).updates
 
 
 def refuse_synchronization():
@@ -146,6 +156,7 @@ if __name__ == "__main__":
         "ddp": train_with_ddp,
     }
     counts = {name: count_per_step(train) for name, train in runs.items()}
+    assert train_with_frozen_weights() == 4
     refusals = [refuse_synchronization() for _ in range(2)]
     runs["sync"] = partial(runs["fast"], method=lu.SyncSGD(2))
     for name in ("default", "fast", "sync"):

@@ -63,7 +63,9 @@ class SharedReduction(AllReduce):
         if self._means_layout is not None:
             (flat,) = means
             self._clock.launch_lock.take()
-            means = self._unpacked.get(flat) or self._unpacked.setdefault(flat, unpack(flat, self._means_layout))
+            if flat not in self._unpacked:
+                self._unpacked[flat] = unpack(flat, self._means_layout)
+            means = list(self._unpacked[flat])
         self._clock.sleep_until(self._completion_time)
         return means
 

@@ -19,7 +19,7 @@ from ...core.gpu import synchronize
 from ...core.view import Loss, View
 from ...data.batches import clone, map_tensors, tensors
 from ...errors import ignore_warnings
-from ...weights.copying import copy_model
+from ...weights.copying import copy_model, stop_sharing
 from ...weights.flattening import disable_flattening
 from ...weights.hooks import Grads
 from ...weights.replica import Replica, wrap_layers
@@ -119,6 +119,9 @@ class CapturedPasses(View):
         """Capture both passes on the current stream, for batches like ``example``. This also runs them eagerly."""
         self.batch = clone(example)
         self._inputs = [tensor.detach() for tensor in tensors(self.batch)]
+        for parameter in self.module.parameters():
+            stop_sharing(parameter)  # Frozen weights are copy-on-write, so their address could still change.
+
         # Random operations use the default generator. A graph keeps the state that it had, so swap in a private one.
         with use_generator(self._device, self._generator):
             for _ in range(WARM_UP_PASSES):  # Libraries cannot load and choose their kernels during a capture.

@@ -1,16 +1,15 @@
 """The checks that a replay of CUDA graphs computes what the eager passes would. They use a copy of the model."""
 
 import math
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from numbers import Number
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 from ...core.gpu import use_stream
 from ...data.batches import clone, get_signature, tensors
@@ -28,19 +27,17 @@ from ...weights.hooks import Grads, graph_nodes
 from ...weights.replica import Replica
 from ..config.plan import Plan
 from .custom_state import is_builtin
+from .operator_log import NotReplayable, OperatorLog
 from .preflight import isolate_trial
 from .probe import is_checkpointed
 
 SEARCHED_BATCHES = 8  # For a second batch with the shapes of the first.
 TOLERANCE = 1e-3  # Relative. Kernels that add in a varying order round differently in each pass.
+TORCH_FOLDER = Path(torch.__file__).parent
 SYNCHRONIZATION_HINT = (
     "A graph cannot contain a synchronization with the CPU, such as .item(), `if tensor:`, indexing with a mask, or a "
-    "copy from or to the CPU."
+    "copy from or to another device."
 )
-
-
-class _Unsupported(Exception):
-    """A reason why a run cannot use CUDA graphs, as one or more sentences."""
 
 
 def resolve_cuda_graphs(plan: Plan) -> Plan:
@@ -54,8 +51,9 @@ def resolve_cuda_graphs(plan: Plan) -> Plan:
         return replace(plan, cuda_graphs=False)
     try:
         _check_options(plan)
-        _check_model(plan)
-    except _Unsupported as reason:
+        for device in dict.fromkeys(plan.devices):  # The loss may use a tensor that is on only one of them.
+            _check_model(plan, device)
+    except NotReplayable as reason:
         if not is_optional:
             message = f"cuda_graphs=True cannot be used. {reason} Change that, or pass cuda_graphs=False."
             raise ArgumentError(message) from reason.__cause__
@@ -92,29 +90,27 @@ def _check_options(plan: Plan) -> None:
     method = plan.method
     for device in plan.devices:
         if not is_gpu(device) or not hasattr(get_device_module(device), "CUDAGraph"):
-            raise _Unsupported(f"The run trains on '{device}', and devices= must name only CUDA GPUs.")
+            raise NotReplayable(f"The run trains on '{device}', and devices= must name only CUDA GPUs.")
     if not is_builtin(method):
-        raise _Unsupported(f"{method.name} is not a built-in method, so its views are not known before training.")
+        raise NotReplayable(f"{method.name} is not a built-in method, so its views are not known before training.")
     if isinstance(method, (BlockwiseMethod, FeedbackAlignment, LPPSGD)):
-        raise _Unsupported(f"{method.name} does not run the model's ordinary forward and backward passes.")
+        raise NotReplayable(f"{method.name} does not run the model's ordinary forward and backward passes.")
     if plan.autocast == "float16":
-        raise _Unsupported("autocast='float16' changes its loss scale during training, unlike 'bfloat16'.")
+        raise NotReplayable("autocast='float16' changes its loss scale during training, unlike 'bfloat16'.")
     if plan.micro_batches > 1:
-        raise _Unsupported(f"micro_batches={plan.micro_batches} accumulates gradients, which a replay overwrites.")
-    if plan.traits.has_stateful_loss:
-        raise _Unsupported("The loss function updates a tensor outside the model, which capturing it would change.")
+        raise NotReplayable(f"micro_batches={plan.micro_batches} accumulates gradients, which a replay overwrites.")
 
 
-def _check_model(plan: Plan) -> None:
-    device = plan.devices[0]
+def _check_model(plan: Plan, device: torch.device) -> None:
     with (
         RNG_LOCK,  # A capture replaces the state of the default generator, and must be the only one in the process.
         preserve_global_state(plan.devices),
         use_stream(Streams().new(device)),
         torch.autograd.set_multithreading_enabled(False),
     ):
-        first, second = _load_two_batches(plan)
-        replica = Replica(copy_model(plan.model), layers=plan.layers, device=device, constant=plan.traits.constant)
+        first, second = _load_two_batches(plan, device)
+        model = copy_model(plan.model, lambda weight: weight.detach().to(device, copy=True))
+        replica = Replica(model, layers=plan.layers, device=device, constant=plan.traits.constant)
         with isolate_trial(plan):
             epsilon = _inspect_passes(plan, replica, first)
 
@@ -127,86 +123,49 @@ def _check_model(plan: Plan) -> None:
         synchronize([device])
 
 
-def _load_two_batches(plan: Plan) -> tuple[Any, Any]:
+def _load_two_batches(plan: Plan, device: torch.device) -> tuple[Any, Any]:
     """Return the batch to capture, and another one that fits its graphs. If there is none, repeat the first."""
-    device = plan.devices[0]
     first = plan.load_trial_batch(device)
     signature = get_signature(first)
     if signature != get_signature(first):
-        raise _Unsupported("A batch contains an object other than tensors, numbers, strings, tuples, lists and dicts.")
+        raise NotReplayable("A batch contains an object other than tensors, numbers, strings, tuples, lists and dicts.")
     others = (plan.load_trial_batch(device, count * plan.batch_size) for count in range(1, SEARCHED_BATCHES))
     return first, next((batch for batch in others if get_signature(batch) == signature), first)
 
 
-class _OperatorLog(TorchDispatchMode):
-    """A mode that records the operators of a pass, and rejects those that a graph would not repeat correctly.
-
-    Attributes:
-        calls: Each operator, with the Python numbers that it has received.
-        epsilon: The machine epsilon of the least precise result.
-        problem: Why the pass cannot be replayed, or an empty string.
-    """
-
-    supports_higher_order_operators = True
-
-    def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self.calls: list[str] = []
-        self.epsilon = 0.0
-        self.problem = ""
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # Importing the compiler would take seconds.
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **kwargs or {})
-        outputs = [leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)]
-        numbers = [leaf for leaf in tree_leaves([args, kwargs]) if isinstance(leaf, Number)]
-        self.calls.append(f"{func} with {numbers}")
-        self.epsilon = max([self.epsilon, *(torch.finfo(t.dtype).eps for t in outputs if t.is_floating_point())])
-
-        if torch.Tag.nondeterministic_seeded in getattr(func, "tags", ()) and all(t.is_cpu for t in outputs):
-            self.problem = f"A pass draws from a CPU generator, in {func}, and a replay would repeat the first draw."
-        if func is torch.ops.aten._cudnn_rnn.default:
-            arguments = dict(zip((argument.name for argument in func._schema.arguments), args))
-            if arguments["train"] and arguments["dropout"]:
-                self.problem = "A recurrent layer uses cuDNN's dropout, whose state all graphs would share."
-        return result
-
-
 def _inspect_passes(plan: Plan, replica: Replica, batch: Any) -> float:
-    """Reject what eager passes on one batch show that a graph would freeze, and return `_OperatorLog.epsilon`."""
+    """Reject what eager passes on one batch show that a graph would freeze, and return `OperatorLog.epsilon`."""
     view = create_passes(plan, replica)
     before = ModelCopy(create_passes(plan, replica).module)
     after = ModelCopy(view.module)
     storages = {name: (part, part.data, part.shape) for name, part in after.parts.items() if isinstance(part, Tensor)}
     library_states = get_library_rng_states()
 
-    logs = [_OperatorLog() for _ in range(3)]  # The first pass may fill caches, so the other two are compared.
-    for log in logs:
+    logs = []
+    for _ in range(3):  # The first pass may fill caches outside the model, so the other two are compared.
         copied = clone(batch)
-        with log:
+        logs.append(OperatorLog(writable=[*after.originals.values(), *view._stash, *tensors(copied)]))
+        with logs[-1]:
             loss = view.forward(copied)
             if any(map(is_checkpointed, graph_nodes(loss))):
-                raise _Unsupported("The model uses activation checkpointing, which would recompute other random masks.")
+                raise NotReplayable(
+                    "The model uses activation checkpointing, which would recompute other masks."
+                )
             view.backward(loss)
 
-        if log.problem:
-            raise _Unsupported(log.problem)
         if get_library_rng_states() != library_states:
-            raise _Unsupported("A pass draws from a CPU generator, that of Python or NumPy, which a replay would not.")
+            raise NotReplayable("A pass draws from a CPU generator, that of Python or NumPy, which a replay would not.")
         changed = [".".join(map(str, change.location)).lstrip(".") for change in find_changes(before, after)]
         changed += [
             name for name, (new, old, shape) in storages.items() if not is_alias(new, old) or new.shape != shape
         ]
         if changed:
             name = changed[0].replace("_buffers.", "")
-            raise _Unsupported(f"A pass changes the model's attribute '{name}', which a replay would not.")
+            raise NotReplayable(f"A pass changes the model's attribute '{name}', which a replay would not.")
 
     for old, new in zip([*logs[1].calls, "nothing"], [*logs[2].calls, "nothing"]):
         if old != new:
-            raise _Unsupported(
+            raise NotReplayable(
                 f"The passes depend on Python state, such as a counter, which a graph would freeze. On the same batch, "
                 f"one called {old}, and the next one {new}."
             )
@@ -219,8 +178,13 @@ def _capture(passes: CapturedPasses, batch: Any) -> None:
     except RuntimeError as error:
         while isinstance(error.__context__, RuntimeError):  # Ending a capture fails too after an error in it.
             error = error.__context__
+        frames = traceback.extract_tb(error.__traceback__)
+        frame = next(frame for frame in reversed(frames) if not Path(frame.filename).is_relative_to(TORCH_FOLDER))
         hint = "" if isinstance(error, torch.OutOfMemoryError) else SYNCHRONIZATION_HINT
-        raise _Unsupported(f"Capturing the passes failed: {str(error).splitlines()[0]!r}. {hint}".strip()) from error
+        cause = str(error).partition("\n")[0]
+        raise NotReplayable(
+            f"Capturing failed in {frame.filename}:{frame.lineno}: {cause!r}. {hint}".strip()
+        ) from error
 
 
 def _compare_with_eager(plan: Plan, replica: Replica, passes: CapturedPasses, batch: Any, tolerance: float) -> None:
@@ -243,12 +207,12 @@ def _compare_with_eager(plan: Plan, replica: Replica, passes: CapturedPasses, ba
     generator = get_device_module(replica.device).default_generators[replica.device.index].clone_state()
     generator.manual_seed(1)
     with use_generator(replica.device, generator):
-        loss = view.forward(clone(batch))
+        loss = view.forward(batch)  # Unlike in a copy, its tensors may share memory.
         view.backward(loss)
 
     for name, expected in collect(loss, eager_grads).items():
         if (error := _measure_error(replayed[name], expected)) > tolerance:
-            raise _Unsupported(
+            raise NotReplayable(
                 f"On a second batch, the {name} of a replay and of the eager passes differ by {error:.2%}, so the "
                 "passes depend on something that a graph freezes, such as a Python variable."
             )

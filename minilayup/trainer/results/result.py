@@ -29,7 +29,7 @@ def advise_on_host_limit(has_graphs: bool) -> str:
     """Return what to do about a run that the host has limited, as a clause."""
     if has_graphs:
         return "use larger batches, or pass layers='block' and trace=False in addition to cuda_graphs=True"
-    return "pass cuda_graphs=True"
+    return "pass cuda_graphs=True if the method and the model allow it, or use larger batches"
 
 
 @dataclass(frozen=True)
