@@ -144,9 +144,12 @@ class Average(Exchange):
         self._end_exchange(i, mine)
 
     def average_in_chunks(self, i: int, mine: Layer, theirs: Layer) -> None:
-        """Do `receive` and `settle` for two layers in the same memory, without a temporary of their size."""
-        for x, y in zip(mine.flat.split(CPU_CHUNK), theirs.flat.split(CPU_CHUNK)):
-            average(x, y, theirs.gossip_scale)
+        """Do `receive` and `settle` at once, without a delay. A large layer on the CPU needs no temporary copy."""
+        if mine.flat.is_cpu and theirs.flat.is_cpu and mine.flat.numel() > 4 * CPU_CHUNK:
+            for x, y in zip(mine.flat.split(CPU_CHUNK), theirs.flat.split(CPU_CHUNK)):
+                average(x, y, theirs.gossip_scale)
+        else:
+            average(mine.flat, theirs.flat, theirs.gossip_scale)
         self._end_exchange(i, mine)
 
     def lost(self, i: int, j: int, mine: Layer, message: Message) -> None:

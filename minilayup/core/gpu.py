@@ -49,13 +49,13 @@ def create_stream(device: torch.device) -> Stream:
 
 def get_current_stream(device: torch.device) -> Any:
     """Return the stream on which the calling thread launches work for a GPU."""
-    return torch.get_device_module(device).current_stream(device.index)
+    return accelerator.current_stream(device.index)
 
 
 @contextmanager
 def use_stream(stream: Stream, *others: Stream) -> Iterator[None]:
     """Make each stream the current one of its GPU, after the work of the stream that it replaces."""
-    # Gossip does this for every layer, so it uses torch.accelerator, which is faster than torch.cuda and keeps the GIL.
+    # This runs for every pass, so it uses torch.accelerator, which is faster than torch.cuda and keeps the GIL.
     to_restore = []
     with accelerator.device_index(stream.device_index):  # Restores the current GPU, which set_stream() changes.
         try:

@@ -150,6 +150,7 @@ OBSERVERS = {
     "watch": dict(watch=lambda watch: (watch.samples, watch.loss())),
     "on_evaluation": dict(on_evaluation=modify_model),
     "progress": dict(progress=True),
+    "cuda_graphs": dict(cuda_graphs="auto"),  # On the CPU, this runs eagerly and does not warn.
 }
 
 
@@ -266,6 +267,12 @@ def sample_cases(options, **counts):
 
 
 # The properties
+
+
+@pytest.mark.parametrize(("value", "message"), [(True, "trains on 'cpu'"), (1, "not allowed"), ("yes", "not allowed")])
+def test_cuda_graphs_are_not_ignored_silently(value, message):
+    with pytest.raises(lu.ArgumentError, match=message):
+        train(lu.SGD(), "threads", cuda_graphs=value)
 
 
 def test_every_option_and_method_is_classified():

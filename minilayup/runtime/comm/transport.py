@@ -9,7 +9,7 @@ from functools import partial
 
 from ...errors import warn
 from ...gossip import Average, Exchange, Message
-from ...weights.memory import CPU_CHUNK, Memory
+from ...weights.memory import Memory
 from ...weights.replica import Layer, Replica
 from ..gpu.streams import SideStreams
 from ..scheduling.threads import Clock
@@ -78,13 +78,13 @@ class Transport:
         self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, rng: random.Random
     ) -> None:
         """Deliver a gossip message to the receiver, and its reply, if any, to the sender."""
-        source = mine.layers[layer]
-        target = theirs.layers[layer]
-        is_large = source.flat.is_cpu and target.flat.is_cpu and source.flat.numel() > 4 * CPU_CHUNK
-        if is_large and type(self.exchange) is Average:  # Only faster: the result is the same as below.
+        if type(self.exchange) is Average:  # Only faster: the result is the same as below.
+            source = mine.layers[layer]
+            target = theirs.layers[layer]
             self.exchange.average_in_chunks(mine.worker, source, target)
-            self._count_merge(target, writer)
-            self._count_merge(source, writer)
+            source.writes[writer] += 1
+            target.writes[writer] += 1
+            self.merges[writer] += 2
             self.bytes[writer] += target.flat.nbytes
             return
 

@@ -155,8 +155,7 @@ class SideStreams(core.SideStreams):
             return self._use_exclusively(*devices)
         if streams is None:
             with self.use(worker, *devices):  # Creates the streams. As torch.Stream objects, they have faster methods.
-                gpus = core.select_gpus(devices)
-                self._selected[worker, devices] = [accelerator.current_stream(gpu.index) for gpu in gpus]
+                self._selected[worker, devices] = list(map(get_current_stream, core.select_gpus(devices)))
         return self.use(worker, *devices)
 
     @contextmanager

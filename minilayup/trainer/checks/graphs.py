@@ -148,9 +148,7 @@ def _inspect_passes(plan: Plan, replica: Replica, batch: Any) -> float:
         with logs[-1]:
             loss = view.forward(copied)
             if any(map(is_checkpointed, graph_nodes(loss))):
-                raise NotReplayable(
-                    "The model uses activation checkpointing, which would recompute other masks."
-                )
+                raise NotReplayable("The model uses activation checkpointing, which would recompute other masks.")
             view.backward(loss)
 
         if get_library_rng_states() != library_states:

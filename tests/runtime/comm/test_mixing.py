@@ -85,7 +85,6 @@ def test_shared_memory(engine, workers, method, rule):
 
 def test_large_layers_in_chunks(monkeypatch):
     monkeypatch.setattr("minilayup.gossip.CPU_CHUNK", 60)
-    monkeypatch.setattr("minilayup.runtime.comm.transport.CPU_CHUNK", 60)
     assert_mixes(mix_in_runtime(lu.ADPSGD(2), "kernels"), 2)
 
 

@@ -28,9 +28,11 @@ def test_merge_increments_version_and_counters(exchange, sides, link):
 
 
 def test_large_layers_are_averaged_in_chunks_with_the_same_result(monkeypatch):
-    whole = recipes.train(method=lu.LayUp(3, probability=1.0))
+    class InTwoHalves(lu.gossip.Average):
+        """A subclass, whose message and reply the transport delivers separately."""
+
+    whole = recipes.train(method=lu.LayUp(3, InTwoHalves(), probability=1.0))
     monkeypatch.setattr("minilayup.gossip.CPU_CHUNK", 7)
-    monkeypatch.setattr("minilayup.runtime.comm.transport.CPU_CHUNK", 7)
     monkeypatch.setattr("minilayup.gossip.Average.receive", None)
     chunked = recipes.train(method=lu.LayUp(3, probability=1.0))
     recipes.assert_same(chunked.model, whole.model)
