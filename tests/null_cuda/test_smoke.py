@@ -10,8 +10,8 @@ import pytest
 
 from . import build
 
-MAX_CALLS = {"core": 2_500, "default": 4_100, "fast": 1_600}  # Python calls per ResNet-18 step.
-MAX_CALLS_WITH_GRAPHS = {"default graphs": 3_400, "fast graphs": 800, "sync graphs": 700}
+MAX_CALLS = {"core": 2_500, "default": 3_800, "fast": 1_500}  # Python calls per ResNet-18 step.
+MAX_CALLS_WITH_GRAPHS = {"default graphs": 3_100, "fast graphs": 720, "sync graphs": 650}
 MAX_LAUNCHES_WITH_GRAPHS = {"default graphs": 470, "fast graphs": 120, "sync graphs": 15}
 
 
