@@ -97,7 +97,8 @@ class Result:
         loading: Fraction of the time that the threads which take batches spent waiting for a Dataset. It is 0 for
             tensors, and on the virtual clock.
         host_load: Fraction of the time since the last checkpoint that the busiest Python interpreter spent on the
-            CPU for the training threads. It is 0 unless they train on GPUs.
+            CPU for the training threads. It is 0 unless they train on GPUs. CUDA spins while ``Tensor.item()`` waits,
+            so such waits count too, including those of ``max_grad_norm`` and of float16's overflow check.
     """
 
     method: str
