@@ -117,8 +117,10 @@ def launch(device, seconds, count, note):
     if seconds:
         WORLD.cpu_seconds[threading.current_thread()] += WORLD.host_seconds
         WORLD.sleep(WORLD.host_seconds)
+        is_capturing = torch.pretend.is_current_stream_capturing()  # A graph would turn one draw into a constant error.
         for index in range(count):
-            timing.launch(device, seconds / count * JITTER.uniform(0.9, 1.1), None if index else note)
+            jitter = 1.0 if is_capturing else JITTER.uniform(0.9, 1.1)
+            timing.launch(device, seconds / count * jitter, None if index else note)
 
 
 class Kernels(torch.autograd.Function):
