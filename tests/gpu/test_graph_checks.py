@@ -127,6 +127,25 @@ def test_synchronization_is_located():
     refuse(make_task(REFUSED["item"][0]), lu.SGD(), r"test_graph_checks.py:\d+")
 
 
+def test_error_that_the_caller_is_handling_is_not_taken_for_the_cause():
+    try:
+        raise torch.OutOfMemoryError("An earlier run was too large.")
+    except RuntimeError:
+        refuse(make_task(REFUSED["item"][0]), lu.SGD(), "synchronization")
+
+
+def test_loss_that_replaces_its_own_tensor_is_refused():
+    state = {"latest": torch.zeros(())}
+
+    def loss(model, batch):
+        value = lu.tasks.classification_loss(model, batch)
+        state["latest"] = value.detach()
+        return value
+
+    task = small_task()
+    refuse(lu.Task(task.model, task.train, task.test, loss), lu.SGD(), "keeps a tensor of its own")
+
+
 @simulated_only
 def test_tensor_on_only_one_gpu_is_refused():
     scale = torch.ones(16, device=TWO_GPUS[0])

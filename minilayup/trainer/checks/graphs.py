@@ -1,6 +1,7 @@
 """The checks that a replay of CUDA graphs computes what the eager passes would. They use a copy of the model."""
 
 import math
+import sys
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -99,6 +100,8 @@ def _check_options(plan: Plan) -> None:
         raise NotReplayable("autocast='float16' changes its loss scale during training, unlike 'bfloat16'.")
     if plan.micro_batches > 1:
         raise NotReplayable(f"micro_batches={plan.micro_batches} accumulates gradients, which a replay overwrites.")
+    if plan.traits.has_stateful_loss:
+        raise NotReplayable("The loss function keeps a tensor of its own, and updates or replaces it.")
 
 
 def _check_model(plan: Plan, device: torch.device) -> None:
@@ -171,10 +174,12 @@ def _inspect_passes(plan: Plan, replica: Replica, batch: Any) -> float:
 
 
 def _capture(passes: CapturedPasses, batch: Any) -> None:
+    unrelated = sys.exception()  # The caller may be handling an error.
     try:
         passes.capture(batch)
     except RuntimeError as error:
-        while isinstance(error.__context__, RuntimeError):  # Ending a capture fails too after an error in it.
+        # After an error in a capture, ending it fails too.
+        while isinstance(error.__context__, RuntimeError) and error.__context__ is not unrelated:
             error = error.__context__
         frames = traceback.extract_tb(error.__traceback__)
         frame = next(frame for frame in reversed(frames) if not Path(frame.filename).is_relative_to(TORCH_FOLDER))
