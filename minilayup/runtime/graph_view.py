@@ -75,7 +75,6 @@ class GraphView(GPUView):
         self._graphs = graphs
         self._eager_loss = self._loss
         self._loss = self._compute_loss
-        self._signature: Any = None  # Of the captured batch.
         self._is_replaying = False
         self._is_wrapped = False
         self.replayed_batches = 0
@@ -89,8 +88,7 @@ class GraphView(GPUView):
         self._is_wrapped = True
 
     def forward(self, batch: Batch) -> Tensor:
-        self._signature = self._signature or get_signature(self.passes.batch)
-        self._is_replaying = get_signature(batch.data) == self._signature
+        self._is_replaying = get_signature(batch.data) == self.passes.signature
         self.replayed_batches += self._is_replaying
         self.eager_batches += not self._is_replaying
         self._prepare_launch()

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from ...core.gpu import synchronize
 from ...core.view import Loss, View
-from ...data.batches import clone, map_tensors, tensors
+from ...data.batches import clone, get_signature, map_tensors, tensors
 from ...errors import ignore_warnings
 from ...weights.copying import copy_model, stop_sharing
 from ...weights.flattening import disable_flattening
@@ -98,7 +98,7 @@ class CapturedPasses(View):
     Attributes:
         forward_graphs: The forward pass. Its events are the indices of the layers that it reads next.
         backward_graphs: The backward pass. Its events are the index and the gradients of a layer.
-        batch: The batch that the graphs read.
+        signature: The `get_signature` of the batches that the graphs can read.
         loss: The loss that the graphs write.
     """
 
@@ -117,8 +117,9 @@ class CapturedPasses(View):
 
     def capture(self, example: Any) -> None:
         """Capture both passes on the current stream, for batches like ``example``. This also runs them eagerly."""
-        self.batch = clone(example)
-        self._inputs = [tensor.detach() for tensor in tensors(self.batch)]
+        self.signature = get_signature(example)
+        self._batch = clone(example)
+        self._inputs = [tensor.detach() for tensor in tensors(self._batch)]
         for parameter in self.module.parameters():
             stop_sharing(parameter)  # Frozen weights are copy-on-write, so their address could still change.
 
@@ -160,7 +161,7 @@ class CapturedPasses(View):
 
     def _alias_batch(self) -> Any:
         """Return the batch in new containers and tensor objects, which the loss may modify."""
-        return map_tensors(lambda tensor: tensor.detach().requires_grad_(tensor.requires_grad), self.batch)
+        return map_tensors(lambda tensor: tensor.detach().requires_grad_(tensor.requires_grad), self._batch)
 
     def _copy_module(self, replacements: dict[int, Tensor]) -> nn.Module:
         return copy_model(self.replica.module, memo=replacements)
