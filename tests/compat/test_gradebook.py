@@ -67,6 +67,17 @@ def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson
     assert [points for _, points in course.points()] == totals
 
 
+@pytest.mark.parametrize(("release", "lesson", "totals"), [("2b3db846", "04", ["3", "1", "0"])])
+def test_grade_book_of_format_3_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):
+    monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
+    shutil.copytree(GRADEBOOKS / release, tmp_path, dirs_exist_ok=True)
+    course = Course(tmp_path)
+    expected = {name: course.read(name) for name in ("points.csv", f"canvas/{lesson}.csv")}
+    assert "0 graded" in course.grade("submissions.zip", "--roster", tmp_path / "class.csv", "--lesson", lesson)
+    assert {name: course.read(name) for name in expected} == expected
+    assert [points for _, points in course.points()] == totals
+
+
 def test_grade_book_of_format_3_keeps_its_project_and_its_parameters(tmp_path, monkeypatch):
     monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
     shutil.copytree(GRADEBOOKS / "474ed296", tmp_path, dirs_exist_ok=True)
