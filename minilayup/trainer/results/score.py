@@ -27,8 +27,8 @@ def eval_batch_size(task: Task, batch_size: int) -> int:
 
 
 def is_target_met(score: float, target: float, is_accuracy: bool) -> bool:
-    """Return whether a score is at least as good as a target. A batch's float32 mean can round 75% down."""
-    return bool(score >= target * (1 - 1e-6) if is_accuracy else score <= target)
+    """Return whether a score is finite and at least as good as a target. A float32 mean can round 75% down."""
+    return math.isfinite(score) and bool(score >= target * (1 - 1e-6) if is_accuracy else score <= target)
 
 
 def split_indices(rows: int, size: int, is_exact: bool = False) -> list[Tensor]:
@@ -107,9 +107,21 @@ def _score_batches(model: nn.Module, task: Task, batches: Sequence[Tensor]) -> f
     samples = 0
     with eval_mode(model):
         for batch, count in load_test_batches(task, batches, device):
-            total += count * score_batch(task, model, batch)
+            try:
+                total += count * score_batch(task, model, batch)
+            except Exception:  # Many metrics reject the outputs of a diverged model, which has no score.
+                if not _has_non_finite_loss(task, model, batch):
+                    raise
+                total = math.nan
             samples += count
     return total / samples
+
+
+def _has_non_finite_loss(task: Task, model: nn.Module, batch: Any) -> bool:
+    """Return whether the loss of a test batch can be computed, and is NaN or infinite."""
+    with suppress(Exception):  # Not every loss supports evaluation mode.
+        return not math.isfinite(call_metric(task.loss, model, batch))
+    return False
 
 
 @contextmanager
@@ -124,14 +136,14 @@ def eval_mode(model: nn.Module) -> Iterator[None]:
 
 
 def score_batch(task: Task, model: nn.Module, data: Any) -> float:
-    """Compute the accuracy on one batch, or the loss if the task defines no accuracy.
+    """Compute the accuracy on one batch, or the loss if the task defines no accuracy. Either can be NaN, as for 0/0.
 
     Raises:
         ArgumentError: If the accuracy is an integer tensor or lies outside [0, 1].
     """
     value = call_metric(task.accuracy or task.loss, model, data)
     is_count = isinstance(value, Tensor) and not value.is_floating_point()
-    if task.accuracy is not None and (is_count or not 0 <= float(value) <= 1):
+    if task.accuracy is not None and (is_count or float(value) < 0 or float(value) > 1):
         raise ArgumentError(
             f"accuracy(module, batch) returned {float(value):g} for a test batch. Return the fraction of correct "
             "predictions as a float between 0 and 1, such as correct.float().mean()."

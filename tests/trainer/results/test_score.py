@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, SequentialSampler, TensorDataset
 
 import minilayup as lu
-from minilayup.trainer.results.score import score
+from minilayup.trainer.results.score import is_target_met, score
 
 PAIRS = TensorDataset(X[:90], Y[:90])
 QUERIES = [[0, 1, 2], [9, 8, 7, 6, 5, 4, 3], [20, 21]]
@@ -187,3 +187,42 @@ def test_cache_tells_loaders_apart(tmp_path):
         cached = lu.compare(task, [lu.SGD()], seeds=1, cache=tmp_path, **options).first_run
         assert cached.score == score_plain(lu.train(task, lu.SGD(), **options).model, loader)
     assert len(list(tmp_path.glob("*.json"))) == 4
+
+
+def precision(model, batch):
+    is_predicted = model(batch[0]).argmax(1) == 3  # There are only three classes.
+    return (is_predicted & (batch[1] == 3)).sum() / is_predicted.sum()
+
+
+def test_nan_accuracy_is_a_score_and_not_a_failure():
+    result = train(lu.Task(mlp, (X, Y), (X, Y), loss, precision), samples=16)
+    assert math.isnan(result.score)
+    assert not result.unscored
+
+
+def strict_accuracy(model, batch):
+    if not model(batch[0]).isfinite().all():
+        raise ValueError("Input contains NaN.")
+    return 0.5
+
+
+def test_metric_that_rejects_a_diverged_model_gives_nan():
+    model = mlp()
+    nn.init.constant_(next(model.parameters()), math.nan)
+    assert math.isnan(score(model, lu.Task(mlp, (X, Y), (X, Y), loss, strict_accuracy), 8))
+
+
+@pytest.mark.parametrize("test_loss", [loss, lambda model, batch: 1 / 0], ids=["finite loss", "failing loss"])
+def test_error_of_a_metric_is_kept_unless_the_loss_shows_divergence(test_loss):
+    with pytest.raises(KeyError, match="label"):
+        score(mlp(), lu.Task(mlp, (X, Y), (X, Y), test_loss, lambda model, batch: {}["label"]), 8)
+
+
+@pytest.mark.parametrize("value", [-0.1, 1.1, math.inf])
+def test_accuracy_outside_its_range_is_rejected(value):
+    with pytest.raises(lu.ArgumentError, match="between 0 and 1"):
+        train(lu.Task(mlp, (X, Y), (X, Y), loss, lambda model, batch: value), samples=16)
+
+
+def test_infinite_loss_meets_no_target():
+    assert not is_target_met(-math.inf, 1.0, is_accuracy=False)
