@@ -130,6 +130,7 @@ def compare(
 
     Raises:
         ArgumentError: If an argument is invalid for any of the methods. No run has trained at that point.
+        DataError: If an evaluation fails in any run. ``into`` and ``cache`` keep the runs that finished earlier.
         KeyboardInterrupt: After Ctrl-C, if no run has finished, or if ``into`` or ``cache`` has kept the runs.
     """
     arguments = dict(locals())

@@ -58,11 +58,23 @@ class Trial:
     options: Mapping[str, Any]
 
     def run(self) -> Outcome:
-        """Train and return the result. If training diverges, return the `Diverged` error instead of raising it."""
+        """Train and return the result. If training diverges, return the `Diverged` error instead of raising it.
+
+        Raises:
+            DataError: If an evaluation failed. Its NaN score says nothing about the method, so it must not be ranked or
+                cached. A metric that returns NaN has not failed.
+        """
         try:
-            return train(self.task, self.method, progress=False, **self.options)
+            result = train(self.task, self.method, progress=False, **self.options)
         except Diverged as error:
             return error
+        if result.unscored:
+            raise DataError(
+                f"An evaluation of {result.method} with seed {result.settings['seed']} and learning rate "
+                f"{result.settings['lr']:g} failed ({result.unscored}). Fix the cause and repeat the experiment. "
+                "With a cache, the runs that have finished are not repeated."
+            )
+        return result
 
     @property
     def engine(self) -> Engine:
@@ -169,6 +181,7 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
 
     Raises:
         ArgumentError: If a trial cannot be cached. No trial has run at that point.
+        DataError: If an evaluation fails. The trials that finished earlier stay cached.
     """
     if cache is None:
         for index, trial in enumerate(trials):

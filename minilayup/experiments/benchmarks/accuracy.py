@@ -12,7 +12,7 @@ from ... import rules
 from ...methods import DDP, LayUp, Method
 from ...runtime.run import Diverged
 from ...tasks import Task, fashion_mnist
-from ...trainer.train import train
+from ..trials import Trial
 from .timing import BenchmarkResult, Timed, alternate, describe_workers, divide
 
 GRID = (0.05, 0.1, 0.2, 0.4)
@@ -27,24 +27,19 @@ BOUNDS = {1.0: 1.32, 4.0: 2.0, 10.0: 4.0}  # Minimum speedup, by the straggler's
 
 def time_to_target(task: Task, method: Method, lr: float, seed: int, slow: float) -> float:
     """Return the wall-clock seconds until the averaged model reaches the accuracy `TARGET`, or else infinity."""
-    try:
-        result = train(
-            task,
-            method,
-            samples=SAMPLES,
-            batch_size=BATCH_SIZE,
-            rule=rules.SGD(lr=lr),
-            schedule=rules.WarmUp(SAMPLES // 12),
-            engine="processes",
-            slow={0: slow},
-            seed=seed,
-            trace=False,
-            evaluate_every=SAMPLES // EVALUATIONS,
-            progress=False,
-        )
-    except Diverged:
-        return math.inf
-    return result.to_target(TARGET)
+    options = {
+        "samples": SAMPLES,
+        "batch_size": BATCH_SIZE,
+        "rule": rules.SGD(lr=lr),
+        "schedule": rules.WarmUp(SAMPLES // 12),
+        "engine": "processes",
+        "slow": {0: slow},
+        "seed": seed,
+        "trace": False,
+        "evaluate_every": SAMPLES // EVALUATIONS,
+    }
+    outcome = Trial(task, method, options).run()
+    return math.inf if isinstance(outcome, Diverged) else outcome.to_target(TARGET)
 
 
 def measure_time_to_accuracy(pairs: int, slow: float = 1.0) -> BenchmarkResult:
