@@ -42,7 +42,8 @@ def draw_curves(
     """
     styles = {name: get_line_style(index) for index, name in enumerate(names)}
     for name, (positions, mean, low, high) in curves.items():
-        axes.plot(positions, mean, **styles[name], markersize=4, markevery=[-1], label=name)
+        label = name if math.isfinite(mean[-1]) else f"{name} (ends at {mean[-1]})"  # Such points are not drawn.
+        axes.plot(positions, mean, **styles[name], markersize=4, markevery=[-1], label=label)
         axes.fill_between(positions, low, high, color=styles[name]["color"], alpha=0.12, linewidth=0)
     legend = axes.legend()
     if target is None:

@@ -1,10 +1,10 @@
 """Fair comparison of methods on one task, with the same initial weights, sample budget and tuning budget."""
 
 import inspect
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -296,21 +296,46 @@ class Experiment:
             f"Each method tried {self.configurations} configurations for the {goal} "
             f"(seeds: {', '.join(map(str, self.tuning_seeds))})."
         )
+        for name, search in self.searches.items():
+            if not search.has_finite_scores:
+                self._report_untuned(name, "configuration", "the first one")
 
     def _tune(self, on_run_end: Callable[[], object]) -> None:
         """Try each learning rate for each method, record the scores in the comparison, and use the best rates."""
         groups = {(name, lr): self._make_tuning_trials(name, lr) for name in self.methods for lr in self.rates}
-        summarize = partial(score_curve, accuracy=self.task.accuracy is not None)
+
+        def summarize(outcome: Outcome) -> tuple[float, bool]:
+            return score_curve(outcome, accuracy=self.task.accuracy is not None), isinstance(outcome, Diverged)
+
         with expect_divergence():
-            scores = run_groups(groups, self.cache, on_run_end, summarize)
-        tried = {name: {lr: fmean(scores[name, lr]) for lr in self.rates} for name in self.methods}
-        self.options["lr"] = {name: best_rate(by_rate) for name, by_rate in tried.items()}
+            summaries = run_groups(groups, self.cache, on_run_end, summarize)
+        tried: dict[str, dict[float, float]] = {name: {} for name in self.methods}
+        candidates: dict[str, dict[float, float]] = {name: {} for name in self.methods}
+        for (name, lr), runs in summaries.items():
+            scores, has_diverged = zip(*runs)
+            tried[name][lr] = fmean(scores)
+            if not math.isnan(tried[name][lr]) and not all(has_diverged):
+                candidates[name][lr] = tried[name][lr]
+        self.options["lr"] = {
+            name: best_rate(candidates[name]) if candidates[name] else min(self.rates) for name in self.methods
+        }
         self.comparison.tried = tried
         grid = ", ".join(f"{lr:g}" for lr in self.rates)
         self.comparison.notes.append(
             "Learning rates were tuned per method for the best mean test score over all evaluations "
             f"(grid: {grid}; seeds: {', '.join(map(str, self.tuning_seeds))})."
         )
+        for name in self.methods:
+            if not candidates[name]:
+                self._report_untuned(name, "learning rate", f"the smallest one, {min(self.rates):g}")
+
+    def _report_untuned(self, name: str, candidate: str, fallback: str) -> None:
+        """Warn, and note in the comparison, that a method's tuning had no score to choose by."""
+        self.comparison.notes.append(
+            f"{name} is not tuned, because every {candidate} diverged or gave a test score of nan or inf. "
+            f"It uses {fallback}."
+        )
+        warn(self.comparison.notes[-1])
 
 
 def trial(task: Task, method: Method, **options: Any) -> Trial:
@@ -340,8 +365,8 @@ def record_outcome(
 
 
 def best_rate(scores: Mapping[float, float]) -> float:
-    """Return the learning rate with the highest score. Ties go to the smaller rate."""
-    return max(sorted(scores), key=scores.__getitem__)
+    """Return the learning rate with the highest score. NaN is the lowest, and ties go to the smaller rate."""
+    return max(sorted(scores), key=lambda lr: (not math.isnan(scores[lr]), scores[lr]))
 
 
 def resolve_stragglers(methods: Collection[Method], link: Links | None, slow: Slow) -> Slow:

@@ -59,7 +59,8 @@ class Comparison:
         notes: Sentences to show below the table.
         diverged: For each method, the error messages of its diverged runs. These runs count as missing the target and
             are excluded from means.
-        tried: Tuning scores as ``{method: {learning rate: score}}``. Empty if the learning rates were not tuned.
+        tried: Tuning scores as ``{method: {learning rate: score}}``. Empty if the learning rates were not tuned. A rate
+            has NaN if one of its test scores was not finite.
         tuned: Each method's best hyperparameters, if they were searched with ``configurations=``.
         hold: Number of consecutive evaluations at which a run must meet the target.
     """
@@ -150,6 +151,15 @@ class Comparison:
         runs = self.results[method]
         return [run.score for run in compress(runs, _mark_final_runs(runs))]
 
+    def _list_non_finite_methods(self) -> list[str]:
+        """Return the methods of which a run has ended with a NaN or infinite score."""
+        return [name for name, runs in self.results.items() if not all(math.isfinite(run.score) for run in runs)]
+
+    def list_non_finite_notes(self) -> list[str]:
+        """Return a table note that names the methods which `rank` omits for their scores, if there are any."""
+        names = ", ".join(self._list_non_finite_methods())
+        return [f"These methods are not ranked, because a run's final score is nan or inf: {names}."] if names else []
+
     def list_bound_notes(self) -> list[str]:
         """Return a table note that explains upper bounds, if there are any."""
         return [BOUND_NOTE] if any(map(self.has_upper_bound, self.results)) else []
@@ -164,12 +174,14 @@ class Comparison:
         Methods are ranked by time to target if at least two reach it with every seed, and by final score otherwise.
 
         Returns:
-            A verdict per method, the best method first. Methods that lack the ranked value for some seed are omitted.
+            A verdict per method, the best method first. Methods that lack the ranked value for some seed are omitted,
+            and so are those with a NaN or infinite final score in any run.
             The result is empty with fewer than two seeds or two such methods, or if any method `has_upper_bound`.
         """
         seeds = {name: sorted(run.settings["seed"] for run in runs) for name, runs in self.results.items()}
         all_seeds = sorted(set().union(*seeds.values()))
-        eligible = [name for name in self.completed if seeds[name] == all_seeds]
+        non_finite = self._list_non_finite_methods()
+        eligible = [name for name in self.completed if seeds[name] == all_seeds and name not in non_finite]
         if len(all_seeds) < 2 or len(eligible) < 2 or any(map(self.has_upper_bound, self.results)):
             return {}
 
@@ -188,9 +200,13 @@ class Comparison:
         """Return each method's significance test outcome from `rank` as text.
 
         The best method is "fastest" (by time) or "best" (by final score). Other methods are "slower", "worse" or, if
-        the difference is not significant, "unclear", followed by the p-value: "slower, p 0.003".
+        the difference is not significant, "unclear", followed by the p-value: "slower, p 0.003". A method with
+        a final score that is not finite has "not ranked, nan" or "not ranked, inf".
         """
-        return {name: str(verdict) for name, verdict in self.rank().items()}
+        verdicts = {name: str(verdict) for name, verdict in self.rank().items()}
+        for name in self._list_non_finite_methods():
+            verdicts[name] = f"not ranked, {sum(run.score for run in self.results[name])}"
+        return verdicts
 
     def format_target(self) -> str:
         """Format the target score: an accuracy as a percentage, a loss as a plain number."""
@@ -374,7 +390,7 @@ class Comparison:
             rows.append(
                 [name, str(first.threads), f"{first.settings['lr']:g}", *outcome.values(), *_format_diagnostics(runs)]
             )
-        statistics = self._describe_statistics() + (VERDICT_NOTE if verdicts else "")
+        statistics = self._describe_statistics() + (VERDICT_NOTE if verdicts and self.rank() else "")
         return Table(
             self.title,
             columns=["method", "threads", "lr", *outcome, "waiting", "staleness", "max", "drift", "MB put"],
@@ -448,7 +464,8 @@ class Comparison:
             notes.append("'(edge)' marks a value at the edge of its grid, where a wider grid may do better.")
         if any(map(self._count_lost_targets, first_runs)):
             notes.append("Times count until a run first reached the target, even if it lost the target again.")
-        notes += [*self.list_bound_notes(), *self.describe_unused_link(), *self._describe_divergences()]
+        notes += [*self.list_bound_notes(), *self.describe_unused_link()]
+        notes += [*self.list_non_finite_notes(), *self._describe_divergences()]
 
         per_update = {name: _count_samples_per_update(run) for name, run in first_runs.items()}
         if max(per_update.values()) > 1.5 * min(per_update.values()) and len(set(rates.values())) == 1:
@@ -635,7 +652,12 @@ def format_times(values: Sequence[float]) -> str:
 
 
 def format_mean(values: Sequence[float], spec: str, unit: str = "") -> str:
-    """Format values as mean ± standard deviation using the format ``spec``. A single value has no deviation."""
+    """Format values as mean ± standard deviation using the format ``spec``. A single value has no deviation.
+
+    If a value is not finite, the text is only the mean: "nan" or "inf".
+    """
+    if not all(map(math.isfinite, values)):
+        return str(sum(values))
     deviation = f" ± {stdev(values):{spec}}" if len(values) > 1 else ""
     return f"{fmean(values):{spec}}{unit}{deviation}"
 

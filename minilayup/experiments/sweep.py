@@ -88,7 +88,8 @@ class Sweep:
         for comparison in self.comparisons.values():
             notes += [*comparison.list_bound_notes(), *comparison.describe_unused_link()]
         for condition, comparison in self.comparisons.items():
-            notes += [f"{condition}: {sentence}" for sentence in comparison._describe_limits()]
+            sentences = [*comparison._describe_limits(), *comparison.list_non_finite_notes()]
+            notes += [f"{condition}: {sentence}" for sentence in sentences]
         return Table(self.title, columns=columns, rows=rows, notes=[*dict.fromkeys(notes), TABLE_NOTE])
 
     def plot(self) -> Figure:

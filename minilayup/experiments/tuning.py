@@ -168,6 +168,11 @@ class Search:
         """The entry of ``costs`` for the best configuration. With a target, the cost is the mean log time."""
         return self.costs[self._best_position]
 
+    @property
+    def has_finite_scores(self) -> bool:
+        """Whether `best` was chosen for its scores. Otherwise, it is only the first configuration that was tried."""
+        return self.best_cost < (len(self.seeds), math.inf)
+
     def extend(self, budget: int, others: Iterable[Search]) -> None:
         """Raise the budget. The optima that other searches have found for the same method are tried first."""
         self.budget = budget
@@ -212,6 +217,8 @@ class Search:
             )
         previous = self._best_position if self.costs else position
         misses, costs = zip(*map(self._measure, outcomes))
+        if any(map(_has_non_finite_score, outcomes)):  # It rules out the configuration, as if all runs had diverged.
+            misses, costs = (True,) * len(outcomes), (math.inf,)
         self.costs[position] = (sum(misses), fmean(costs))
         self._direction = None
         if self._best_position != position:
@@ -233,7 +240,7 @@ class Search:
 
     def _measure(self, outcome: Outcome) -> tuple[bool, float]:
         """Return whether a run missed the target, and its cost, for which lower is better."""
-        if isinstance(outcome, Diverged) or math.isnan(outcome.score):
+        if isinstance(outcome, Diverged):
             return True, math.inf
         target = self.options.get("target")
         if target is None:
@@ -295,8 +302,19 @@ def score_curve(outcome: Outcome, accuracy: bool) -> float:
     """Return a run's test accuracy, or negative test loss, averaged over all evaluations after the initial one.
 
     Averaging favors learning rates that converge early and remain stable. A diverged run gets the worst possible score.
+    If one of these evaluations is NaN or infinite, the result is NaN, because a cache does not keep the two apart.
     """
     if isinstance(outcome, Diverged):
         return 0.0 if accuracy else -math.inf
-    mean = fmean(point.score for point in outcome.points[1:] or outcome.points)  # A callback can stop a run at once.
+    if _has_non_finite_score(outcome):
+        return math.nan
+    mean = fmean(_list_scores(outcome))
     return mean if accuracy else -mean
+
+
+def _has_non_finite_score(outcome: Outcome) -> bool:
+    return not isinstance(outcome, Diverged) and not all(map(math.isfinite, _list_scores(outcome)))
+
+
+def _list_scores(run: Result) -> list[float]:
+    return [point.score for point in run.points[1:] or run.points]  # A callback can stop a run at once.

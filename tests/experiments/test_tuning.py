@@ -21,7 +21,9 @@ def search_landscape(method, get_seconds, budget, **options):
         position, (trial,) = proposal
         proposed.append(trial)
         seconds = get_seconds(trial.method, trial.options["rule"])
-        search.record(position, [SimpleNamespace(score=1.0, seconds=seconds, to_target=lambda *_, s=seconds, **__: s)])
+        points = [SimpleNamespace(score=1.0)]
+        run = SimpleNamespace(points=points, seconds=seconds, to_target=lambda *_, s=seconds, **__: s)
+        search.record(position, [run])
     return search, proposed
 
 
