@@ -115,7 +115,8 @@ def compare(
         evaluate_every: Samples between evaluations. By default, a ``target`` adds early evaluations, as in
             `minilayup.train`.
         cache: Folder for finished runs. Cached runs are not repeated, so an interrupted comparison resumes, and runs
-            on the virtual clock execute in parallel. See `minilayup.experiments.trials`.
+            on the virtual clock execute in parallel, unless a `DataLoader` has ``num_workers``. See
+            `minilayup.experiments.trials`.
         progress: Whether to show a progress bar.
         title: Title of the comparison. Defaults to the task, the budget and the stragglers.
         into: A comparison to fill in place, so that finished runs survive an exception.

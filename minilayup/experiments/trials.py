@@ -173,7 +173,8 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
 
     Without a cache, all trials run sequentially in this process. With a cache, trials on the virtual clock run in
     parallel, one process per core. Wall-clock trials then run one at a time, so that they do not slow each other down.
-    Trials with callbacks bypass the cache and run in this process.
+    So do trials whose task has loading processes, which would all share the one core of a pool process. Trials with
+    callbacks bypass the cache and run in this process.
 
     Args:
         trials: The runs to execute.
@@ -212,8 +213,8 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
                 f"cache='{cache}' cannot be written to ({error.strerror}). Choose another folder."
             ) from None
 
-    virtual = {index: trials[index] for index in pending if isinstance(trials[index].engine, Virtual)}
-    for index, entry in _compute_in_processes(virtual, hasher):
+    pooled = {index: trials[index] for index in pending if _needs_one_core(trials[index])}
+    for index, entry in _compute_in_processes(pooled, hasher):
         yield index, _store(pending.pop(index), entry)
 
     for index, path in pending.items():
@@ -257,6 +258,12 @@ def _store(path: Path, entry: dict[str, Any]) -> Outcome:
 def cache_path(trial: Trial, cache: str | Path | None, hasher: TrialHasher) -> Path | None:
     """Return the file of a trial's cache entry, or None if the trial does not use a cache."""
     return None if cache is None or trial.callbacks else Path(cache) / f"{hasher.key(trial)}.json"
+
+
+def _needs_one_core(trial: Trial) -> bool:
+    """Return whether a trial runs on the virtual clock and starts no loading processes."""
+    has_loading_processes = any(rows._worker_options is not None for rows in (trial.task.train, trial.task.test))
+    return isinstance(trial.engine, Virtual) and not has_loading_processes
 
 
 def _compute_in_processes(trials: dict[int, Trial], hasher: TrialHasher) -> Iterator[tuple[int, dict[str, Any]]]:

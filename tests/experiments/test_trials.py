@@ -9,12 +9,14 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
+from torch.utils.data import DataLoader, Dataset
 
 import minilayup as lu
 from minilayup.errors import ArgumentError, DataError
 from minilayup.experiments import trials
 from minilayup.experiments.trials import Trial, run_all
-from tests.experiments.helpers import METHODS, QUADRATIC, compare
+from tests.experiments.helpers import METHODS, QUADRATIC, compare, toy_task
 
 OPTIONS = {"samples": 40, "batch_size": 4, "engine": "virtual", "seed": 0}
 
@@ -152,3 +154,24 @@ def test_trials_run_one_after_another_if_the_temporary_folder_is_full(monkeypatc
     with pytest.warns(UserWarning, match="one after another"):
         ((_, result),) = run_all([trial], tmp_path)
     assert result.samples == 64
+
+
+class Samples(Dataset):
+    def __len__(self) -> int:
+        return 16
+
+    def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
+        return torch.full((4,), index / 16), index % 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("split", ["train", "test"])
+def test_trials_with_loading_processes_are_cached_without_the_pool(split, monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr(trials, "map_in_processes", lambda *_: pytest.fail("The pool would pin the loader to a core."))
+    task = toy_task()
+    data = {"train": Samples(), "test": Samples(), split: DataLoader(Samples(), 4, num_workers=1)}
+    trial = Trial(lu.Task(task.model, data["train"], data["test"], task.loss), lu.SGD(), OPTIONS)
+    ((_, first),) = run_all([trial], tmp_path)
+    monkeypatch.setattr(trials, "train", lambda *_, **__: pytest.fail("A cached run was repeated."))
+    ((_, second),) = run_all([trial], tmp_path)
+    assert second.to_dict() == first.to_dict()
