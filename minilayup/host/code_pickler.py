@@ -1,16 +1,16 @@
 """Pickling of the code inside a model or a loss: local functions, tensor hooks and compiled modules."""
 
 import inspect
-import io
 import os
 import pickle
 import sys
 from annotationlib import Format, get_annotations
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import _lru_cache_wrapper, lru_cache
 from operator import attrgetter
 from types import CellType, FunctionType, LazyImportType, ModuleType
-from typing import Any
+from typing import IO, Any
 
 import cloudpickle
 from torch import nn
@@ -44,13 +44,13 @@ class CodePickler(FunctionPickler):
 
     Attributes:
         copied_from: Names of the modules that define the functions and classes that were copied.
-        copied_classes: The classes that were copied.
+        copied_classes: The classes that were copied, by their IDs.
     """
 
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: IO[bytes]) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self.copied_from: set[str] = set()
-        self.copied_classes: list[type] = []
+        self.copied_classes: dict[int, type] = {}
         self._cells: dict[int, CellType] = {}  # by the id of the original closure cell
 
     def reducer_override(self, obj: Any) -> Any:
@@ -61,10 +61,12 @@ class CodePickler(FunctionPickler):
             return _reduce_module(obj)
         if isinstance(obj, nn.Parameter):
             return _reduce_parameter(obj)
+        if isinstance(obj, _lru_cache_wrapper) and not _is_importable(obj):
+            return _add_cache, (obj.__wrapped__, obj.cache_parameters())
         return NotImplemented
 
     def _reduce_code(self, code: FunctionType | type) -> Any:
-        if _is_importable_from_script(code):
+        if code.__module__ == "__main__" and _is_importable(code):
             return NotImplemented
         reduction = super().reducer_override(code)
         if reduction is NotImplemented:
@@ -72,7 +74,7 @@ class CodePickler(FunctionPickler):
 
         self.copied_from.add(code.__module__)
         if isinstance(code, type):
-            self.copied_classes.append(code)
+            self.copied_classes[id(code)] = code
             return reduction
         if _is_compiled(code):
             compiler = inspect.getclosurevars(code).nonlocals["self"]
@@ -115,17 +117,26 @@ def _finish_import(function: FunctionType, name: str) -> None:
 
 
 def is_script_importable() -> bool:
-    """Return whether another process can import ``__main__``. In a notebook, it cannot."""
-    return os.path.isfile(getattr(sys.modules["__main__"], "__file__", ""))
+    """Return whether another process can import ``__main__``. It cannot import a notebook or a package's main file."""
+    main = sys.modules["__main__"]
+    name = getattr(main.__spec__, "name", "")
+    return os.path.isfile(getattr(main, "__file__", "")) and name.rpartition(".")[2] != "__main__"
 
 
-def _is_importable_from_script(code: FunctionType | type) -> bool:
-    if code.__module__ != "__main__" or not is_script_importable():
-        return False
-    found: Any = sys.modules["__main__"]
-    for name in code.__qualname__.split("."):
+def is_found_by_name(code: Any) -> bool:
+    """Return whether a function or class is what its module holds under its qualified name."""
+    found: Any = sys.modules.get(code.__module__)
+    for name in getattr(code, "__qualname__", "").split("."):
         found = getattr(found, name, None)
     return found is code
+
+
+def _is_importable(code: Any) -> bool:
+    return is_found_by_name(code) and (code.__module__ != "__main__" or is_script_importable())
+
+
+def _add_cache(function: FunctionType, parameters: dict[str, Any]) -> Any:
+    return lru_cache(**parameters)(function)
 
 
 def _is_compiled(function: FunctionType) -> bool:

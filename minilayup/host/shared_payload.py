@@ -11,8 +11,9 @@ reads them, because they may be copy-on-write. Weights that are already in share
 import io
 import os
 import pickle
+import sys
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from multiprocessing.reduction import ForkingPickler
 from multiprocessing.util import Finalize
 from typing import Any
@@ -84,24 +85,20 @@ class SharedPayload:
         obj: The object to send. If it cannot be pickled, pickle's exception propagates.
         move_weights: Whether to treat the parameters and buffers of modules like other tensors, so that the sender
             shares them with the receivers, as in ``torch.multiprocessing``.
-        copy: Whether to treat all tensors like weights, so that no shared memory outlasts the payload.
-        inherited: Parts of ``obj`` that can be pickled only while a process starts, such as a lock, by their IDs.
+        pickler: A new pickler to use instead of a plain `PayloadPickler`.
     """
 
-    def __init__(
-        self, obj: Any, move_weights: bool = False, copy: bool = False, inherited: dict[int, Any] | None = None
-    ) -> None:
-        file = io.BytesIO()
-        pickler = PayloadPickler(file)
-        self._inherited = pickler.inherited = inherited or {}
+    def __init__(self, obj: Any, move_weights: bool = False, pickler: PayloadPickler | None = None) -> None:
+        pickler = pickler or PayloadPickler(io.BytesIO())
         pickler.dump(obj)
-        self._pickled = file.getvalue()
+        self._pickled = pickler.file.getvalue()
+        self._inherited = pickler.inherited
         self.gpu_tensors = pickler.gpu_tensors
         self._next_hook_id = RemovableHandle.next_id
         self._settings = get_torch_settings()
 
         storages = pickler.storages
-        copied = storages.keys() if copy else () if move_weights else pickler.weights
+        copied = () if move_weights else pickler.weights
         shareable = [key for key in storages if key not in copied or storages[key].is_shared()]
         shareable.sort(key=lambda key: storages[key].nbytes(), reverse=True)
         self._separate = {key: storages[key] for key in shareable[:MAX_SEPARATE_STORAGES]}
@@ -149,13 +146,14 @@ class ChildPickler(ForkingPickler):
 
     Under the sharing strategy "file_system", PyTorch deletes a file when its count of references reaches 0. That never
     happens if a child is killed or exits with a reference, so the process that has created the file deletes it instead.
+    Windows needs none of this, because it frees shared memory with its last handle.
     """
 
     def reducer_override(self, obj: Any) -> Any:
         """Take over the deletion of a storage's file, and then pickle the storage as usual."""
         if isinstance(obj, UntypedStorage) and torch.multiprocessing.get_sharing_strategy() == "file_system":
             name = obj._share_filename_cpu_()[1].decode()
-            if name.startswith(f"/torch_{os.getpid()}_") and name not in _OWNED_FILES:
+            if name.startswith(f"/torch_{os.getpid()}_") and name not in _OWNED_FILES and sys.platform != "win32":
                 _OWNED_FILES.add(name)
                 obj._shared_incref()  # PyTorch aborts if it tries to delete a file that is gone.
                 Finalize(obj, _delete_file, [name], exitpriority=-1)  # It never runs in a forked child.
@@ -170,11 +168,14 @@ def _delete_file(name: str) -> None:
 class PayloadPickler(CodePickler):
     """A pickler that collects CPU storages and GPU tensors instead of serializing them.
 
+    It has no ``persistent_id``, which pickle would call for every number and string.
+
     Attributes:
+        file: The file that receives the pickle.
         storages: The collected CPU storages, by the key that replaces them in the pickle.
         weights: The keys of the storages that hold parameters or buffers of modules.
         gpu_tensors: The collected GPU tensors, by the key that replaces them in the pickle.
-        inherited: Other objects to replace by their IDs.
+        inherited: Objects that a subclass has collected, because they can be pickled only while a process starts.
     """
 
     def __init__(self, file: io.BytesIO) -> None:
@@ -182,49 +183,47 @@ class PayloadPickler(CodePickler):
         reducers = {**ForkingPickler(file).dispatch_table, **CodePickler.dispatch_table}
         self.dispatch_table = {cls: reducer for cls, reducer in reducers.items() if cls not in (Tensor, nn.Parameter)}
         super().__init__(file)  # reads the dispatch table
+        self.file = file
         self.storages: dict[int, UntypedStorage] = {}
         self.weights: set[int] = set()
         self.gpu_tensors: dict[int, Tensor] = {}
         self.inherited: dict[int, Any] = {}
 
     def reducer_override(self, obj: Any) -> Any:
-        """Record the storages of a module's weights, then proceed as `CodePickler` does."""
+        """Set tensor data aside, record the storages of a module's weights, and otherwise do as `CodePickler` does."""
+        if isinstance(obj, Tensor) and obj.device.type not in ("cpu", "meta"):
+            self.gpu_tensors[id(obj)] = obj if obj.is_leaf else obj.detach()  # a hook may have stored an activation
+            return refer_to(id(obj))
+        if isinstance(obj, UntypedStorage):  # Newer dtypes, such as uint16, have no typed storage.
+            obj = TypedStorage(wrap_storage=obj, dtype=torch.uint8, _internal=True)
+        if isinstance(obj, TypedStorage):
+            storage = obj._untyped_storage
+            self.storages[storage._cdata] = storage
+            return refer_to(storage._cdata, obj.dtype)
         if isinstance(obj, nn.Module):
             for tensor in (*obj._parameters.values(), *obj._buffers.values()):
                 if tensor is not None and tensor.layout == torch.strided and not nn.parameter.is_lazy(tensor):
                     self.weights.add(tensor.untyped_storage()._cdata)
         return super().reducer_override(obj)
 
-    def persistent_id(self, obj: Any) -> tuple[int, torch.dtype | None] | None:
-        """Set tensor data aside and return the ID that replaces it in the pickle.
 
-        Returns:
-            ``(key, dtype)`` for a storage, ``(key, None)`` for a GPU tensor or an inherited object, or None for an
-            object to pickle normally.
-        """
-        if id(obj) in self.inherited:
-            return id(obj), None
-        if isinstance(obj, Tensor) and obj.device.type not in ("cpu", "meta"):
-            self.gpu_tensors[id(obj)] = obj if obj.is_leaf else obj.detach()  # a hook may have stored an activation
-            return id(obj), None
-        if isinstance(obj, UntypedStorage):  # Newer dtypes, such as uint16, have no typed storage.
-            obj = TypedStorage(wrap_storage=obj, dtype=torch.uint8, _internal=True)
-        if isinstance(obj, TypedStorage):
-            storage = obj._untyped_storage
-            self.storages[storage._cdata] = storage
-            return storage._cdata, obj.dtype
-        return None
+def refer_to(key: object, dtype: torch.dtype | None = None) -> tuple[Any, ...]:
+    """Return a reduction that replaces an object by a key for `PayloadUnpickler`. A storage also has a ``dtype``."""
+    return _resolve, (key, dtype)
+
+
+def _resolve(key: object, dtype: torch.dtype | None, *, look_up: Callable[[Any], Any]) -> Any:
+    obj = look_up(key)
+    return obj if dtype is None else TypedStorage(wrap_storage=obj, dtype=dtype, _internal=True)
 
 
 class PayloadUnpickler(pickle.Unpickler):
-    """An unpickler that reinserts the storages and GPU tensors that `PayloadPickler` replaced with keys."""
+    """An unpickler that calls ``look_up(key)`` for each object that `refer_to` has replaced."""
 
-    def __init__(self, file: io.BytesIO, look_up: Callable[[int], Any]) -> None:
+    def __init__(self, file: io.BytesIO, look_up: Callable[[Any], Any]) -> None:
         super().__init__(file)
         self._look_up = look_up
 
-    def persistent_load(self, persistent_id: tuple[int, torch.dtype | None]) -> Any:
-        """Return the storage or GPU tensor that an ID from `PayloadPickler.persistent_id` refers to."""
-        key, dtype = persistent_id
-        obj = self._look_up(key)
-        return obj if dtype is None else TypedStorage(wrap_storage=obj, dtype=dtype, _internal=True)
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return partial(_resolve, look_up=self._look_up) if found is _resolve else found

@@ -1,5 +1,6 @@
 """Prerequisites for starting worker processes: a supported platform, picklable code and enough shared memory."""
 
+import errno
 import io
 import os
 import pickle
@@ -179,12 +180,20 @@ def explain_shared_memory_errors(instead: str) -> Iterator[None]:
     """
     try:
         yield
-    except RuntimeError as error:
-        if "/torch_" not in str(error):  # the prefix of PyTorch's shared-memory files
+    except Exception as error:
+        if not is_shared_memory_error(error):
             raise
         raise ArgumentError(
             f"Not enough shared memory ({error}). Raise the container's limit (in Docker: --shm-size=1g), or {instead}."
         ) from None
+
+
+def is_shared_memory_error(error: Exception) -> bool:
+    """Return whether an error says that a tensor or one of multiprocessing's semaphores got no shared memory."""
+    if isinstance(error, OSError) and error.errno == errno.ENOSPC and os.path.isdir(SHARED_MEMORY):
+        return shutil.disk_usage(SHARED_MEMORY).free < MIN_FREE_DISK_BYTES
+    names_file = isinstance(error, RuntimeError) and "</torch_" in str(error)  # one of PyTorch's shared-memory files
+    return names_file and os.strerror(errno.EMFILE) not in str(error)
 
 
 @contextmanager
