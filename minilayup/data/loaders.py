@@ -26,12 +26,12 @@ class WorkerOptions:
     """The arguments of a `DataLoader` that concern its worker processes. `minilayup.loading` applies them.
 
     Attributes:
-        start_method: That of the loader's ``multiprocessing_context``, or None.
+        start_method: That of the loader's ``multiprocessing_context``, or None for the program's.
     """
 
-    dataset: Any
     num_workers: int
     prefetch_factor: int
+    persistent_workers: bool
     pin_memory: bool
     timeout: float
     worker_init_fn: Callable[[int], None] | None
@@ -44,9 +44,9 @@ def get_worker_options(loader: DataLoader[Any]) -> WorkerOptions | None:
         return None
     context = loader.multiprocessing_context
     return WorkerOptions(
-        dataset=loader.dataset,
         num_workers=loader.num_workers,
         prefetch_factor=loader.prefetch_factor or 2,  # It is None if num_workers was assigned later.
+        persistent_workers=loader.persistent_workers,
         pin_memory=loader.pin_memory,
         timeout=loader.timeout,
         worker_init_fn=loader.worker_init_fn,

@@ -35,6 +35,9 @@ class BatchReader(Protocol):
     def take(self, shard: int, position: int, stride: int, check: Callable[[], None]) -> Any:
         """Return a training batch, and start to load those that follow it."""
 
+    def expire(self) -> None:
+        """Record that the Dataset may have changed since the other processes copied it."""
+
 
 class Rows:
     """A training or test set that loads batches by sample index.
@@ -76,6 +79,7 @@ class Rows:
         self._prefetcher: BatchReader | None = None  # Only a run's own copy of the dataset has one.
         self._labels: Tensor | None = None  # Those that the prefetcher has read.
         self._batch_sizes: list[int] = []  # The number of consecutive items in each batch of a test loader.
+        self._dataset: Any = source.dataset if isinstance(source, DataLoader) else source  # The user's own object.
         self._is_loader = is_loader = isinstance(source, DataLoader)
         self._is_prebatched = is_loader and source.batch_sampler is None
         if is_loader:
@@ -104,12 +108,12 @@ class Rows:
             self.source: Any = source
             self._count = len(source)
         else:
-            # Precomputed features may still be attached to the graph that produced them.
-            self.source = map_tensors(to_leaf, tuple(source) if isinstance(source, list) else source)
+            self.source = _get_tensors(source)
             self._count = count_samples(self.source)
             self._worker_options = None  # Selecting from tensors is faster than any other process.
         if self._count == 0:
             raise ArgumentError("The dataset is empty. Pass at least one sample.")
+        self._dataset_length = len(self._dataset) if self.is_dataset else self._count  # The source may be a subset.
 
     def __len__(self) -> int:
         return self._count
@@ -119,7 +123,8 @@ class Rows:
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state to pickle, without the lock and the cached copies on other devices."""
-        return {**self.__dict__, "_device_copies": {}, "_preloaded": {}, "_read_lock": None}
+        dataset = self._dataset if self.is_dataset else self.source
+        return {**self.__dict__, "_dataset": dataset, "_device_copies": {}, "_preloaded": {}, "_read_lock": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__ |= {**state, "_read_lock": threading.Lock()}
@@ -152,7 +157,7 @@ class Rows:
         return self._prefetcher.map(function, lists, seed_key)
 
     def _collate(self, indices: list[int]) -> Any:
-        return map_tensors(to_leaf, _collate(self._read(indices), self.collate_fn))
+        return map_tensors(to_leaf, (self.collate_fn or default_collate)(self._read(indices)))
 
     def _read_labels(self, indices: list[int]) -> Tensor | None:
         return to_labels([get_label_field(self.source[index]) for index in indices], len(indices))
@@ -169,7 +174,7 @@ class Rows:
         moved = Rows(self)
         moved.device = torch.device(device)
         if not self.is_dataset:
-            moved.source = to_device(self.source, device)
+            moved.source = moved._dataset = to_device(self.source, device)
         return moved
 
     def on(self, device: torch.device) -> Rows:
@@ -205,6 +210,27 @@ class Rows:
         """Free the copies that `preload` has made."""
         self._preloaded.clear()
 
+    def _refresh(self) -> None:
+        """Make the next batches reflect any change to the user's data, which may have copies elsewhere.
+
+        Raises:
+            ArgumentError: If the number of samples has changed.
+        """
+        source = self.source if self.is_dataset else _get_tensors(self._dataset)
+        length = len(self._dataset) if self.is_dataset else count_samples(source)
+        if length != self._dataset_length:
+            raise ArgumentError(
+                f"A dataset's length has changed from {self._dataset_length:,} to {length:,}, but a task's samples are "
+                "fixed. To continue with other samples, create a new Task from the trained model."
+            )
+        self.source = source
+        for copies in (self._device_copies, self._preloaded):
+            for device in list(copies):
+                del copies[device]  # The device may not have room for two.
+                copies[device] = self.to(device)
+        if self._prefetcher is not None:
+            self._prefetcher.expire()
+
     def labels(self) -> Tensor | None:
         """Return the class labels, int64 [N] on the CPU, or None if the data has no integer label per sample.
 
@@ -226,7 +252,7 @@ class Rows:
                 return None
             parts.append(part)
         labels = torch.cat(parts)
-        if self._prefetcher is not None:  # The processes' copies of the Dataset cannot change.
+        if self._prefetcher is not None:  # A run's prefetcher keeps its shards, even if the labels change.
             self._labels = labels
         return labels
 
@@ -234,6 +260,12 @@ class Rows:
 def to_leaf(tensor: Tensor) -> Tensor:
     """Detach a tensor from its graph but keep ``requires_grad``, for losses that need input gradients."""
     return tensor.detach().requires_grad_() if tensor.requires_grad else tensor
+
+
+def _get_tensors(data: Any) -> Any:
+    """Return the tensors of a container or a `TensorDataset`. Precomputed features may be attached to their graph."""
+    data = data.tensors if isinstance(data, TensorDataset) else data
+    return map_tensors(to_leaf, tuple(data) if isinstance(data, list) else data)
 
 
 def to_labels(values: Any, count: int) -> Tensor | None:
@@ -340,20 +372,3 @@ def _convert_batch(convert: Callable[[Any], Any], items: list[Any]) -> Any:
     if len(items) != 1:
         raise ArgumentError(f"With batch_size=None, each item is a batch. Pass one index, not {len(items)}.")
     return convert(items[0])
-
-
-def _collate(items: list[Any], collate_fn: Callable[[list[Any]], Any] | None) -> Any:
-    """Merge Dataset items into a batch.
-
-    Raises:
-        ArgumentError: If the items differ in size and there is no ``collate_fn`` to pad them.
-    """
-    if collate_fn is not None:
-        return collate_fn(items)
-    try:
-        return default_collate(items)
-    except RuntimeError as error:
-        raise ArgumentError(
-            f"The Dataset's items cannot be collated into a batch ({error}). "
-            "Pad them to the same size, either in the Dataset or with Task(collate_fn=...)."
-        ) from None

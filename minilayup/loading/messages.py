@@ -1,9 +1,11 @@
 """Batches and errors as bytes, for the way from a loading process to a training thread."""
 
 import io
-import pickle
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from multiprocessing.reduction import ForkingPickler
+from operator import attrgetter
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -14,27 +16,45 @@ from torch.storage import UntypedStorage
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from ..data.samples import to_leaf
-from ..host.code_pickler import CodePickler
+from ..host.code_pickler import CodePickler, is_found_by_name
+from ..host.shared_payload import PayloadUnpickler, refer_to
 
 # Copying a smaller tensor is faster than sharing it, and does not keep a file descriptor open while the batch lives.
 SHARE_ABOVE_BYTES = 2**17
 
 
-def encode(value: Any, classes: Sequence[type]) -> bytes:
+@dataclass
+class Classes:
+    """The classes that `encode` replaces by keys, because the receiver of a batch may be unable to import them.
+
+    Attributes:
+        script: The running script or notebook. The key of one of its classes is the qualified name.
+        copied: The classes that the loading processes have received as copies. Their keys are their IDs.
+    """
+
+    script: ModuleType
+    copied: dict[int, type] = field(default_factory=dict)
+
+    def look_up(self, key: int | str) -> Any:
+        """Return the class with this key."""
+        return self.copied[key] if isinstance(key, int) else attrgetter(key)(self.script)
+
+
+def encode(value: Any, keys: Mapping[int, int]) -> bytes:
     """Pickle a value, with its large tensors in shared memory. That is freed only if `decode` is called once.
 
     Args:
         value: A batch or an `ExceptionWrapper`.
-        classes: Classes that cannot be imported, such as those of a notebook. The receiver has its own list of them.
+        keys: The keys of the `Classes.copied`, by the IDs of this process's copies.
     """
     file = io.BytesIO()
-    _Pickler(file, classes).dump(value)
+    _Pickler(file, keys).dump(value)
     return file.getvalue()
 
 
-def decode(message: bytes, classes: Sequence[type], is_pinned: bool = False) -> Any:
+def decode(message: bytes, look_up: Callable[[int | str], Any], is_pinned: bool = False) -> Any:
     """Unpickle the result of `encode`. With ``is_pinned``, copy it to pinned memory as a ``DataLoader`` does."""
-    value = _Unpickler(io.BytesIO(message), classes).load()
+    value = PayloadUnpickler(io.BytesIO(message), look_up).load()
     return pin_memory(value) if is_pinned else value
 
 
@@ -46,29 +66,21 @@ def unwrap(value: Any) -> Any:
 
 
 class _Pickler(CodePickler):
-    def __init__(self, file: io.BytesIO, classes: Sequence[type]) -> None:
+    def __init__(self, file: io.BytesIO, keys: Mapping[int, int]) -> None:
         self.dispatch_table = {**ForkingPickler(file).dispatch_table, **CodePickler.dispatch_table}
         super().__init__(file)  # reads the dispatch table
-        self._positions = {id(cls): position for position, cls in enumerate(classes)}
-
-    def persistent_id(self, obj: Any) -> int | None:
-        return self._positions.get(id(obj))
+        self._keys = keys
 
     def reducer_override(self, obj: Any) -> Any:
+        if id(obj) in self._keys:
+            return refer_to(self._keys[id(obj)])
+        if isinstance(obj, type) and obj.__module__ in ("__main__", "__mp_main__") and is_found_by_name(obj):
+            return refer_to(obj.__qualname__)
         if isinstance(obj, UntypedStorage) and obj.device.type == "cpu" and obj.nbytes():
             return _reduce_storage(obj)
         if type(obj) is Tensor and obj.is_cpu and obj.layout == torch.strided and not obj.is_nested:
             return _reduce_tensor(obj)
         return super().reducer_override(obj)
-
-
-class _Unpickler(pickle.Unpickler):
-    def __init__(self, file: io.BytesIO, classes: Sequence[type]) -> None:
-        super().__init__(file)
-        self._classes = classes
-
-    def persistent_load(self, position: int) -> type:
-        return self._classes[position]
 
 
 def _reduce_tensor(tensor: Tensor) -> tuple[Any, ...]:

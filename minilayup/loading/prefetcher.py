@@ -5,7 +5,10 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import closing
+from functools import partial
 from itertools import islice
+from operator import itemgetter
 from typing import Any
 
 from ..data.sampler import Stream
@@ -18,30 +21,42 @@ class Prefetcher:
     """A reader of one dataset that keeps ``num_workers * prefetch_factor`` batches ahead.
 
     Args:
-        processes: The dataset's loading processes.
+        start: Function that starts the dataset's loading processes.
     """
 
-    def __init__(self, processes: LoadingProcesses) -> None:
-        self.processes = processes
+    def __init__(self, start: Callable[[], LoadingProcesses]) -> None:
+        self.processes = processes = start()
+        self._start = start
+        self._is_expired = False
         self._depth = processes.options.num_workers * processes.options.prefetch_factor
         self._timeout = processes.options.timeout
         self._samplers: Sequence[Stream] = ()
         self._workers = 1
         self._is_forwarded = False
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._pending: dict[tuple[int, int], Future[Any]] = {}  # By shard and position.
         self._next: dict[tuple[int, int, int], int] = {}  # The first position of a sequence that is not requested yet.
 
     def map(self, function: Reader, batches: Iterable[list[int]], seed_key: tuple[int, ...]) -> Iterator[Any]:
         """Yield ``function(rows, indices)`` for each batch of indices. ``seed_key`` determines its random numbers."""
         timeout = self._timeout if function is Rows._collate else 0.0
-        futures: deque[Future[Any]] = deque()
+        answers: deque[Callable[..., Any]] = deque()
         for position, indices in enumerate(batches):
-            futures.append(self.processes.submit(Request(function, indices, (*seed_key, position))))
-            if len(futures) > self._depth:
-                yield self.processes.get(futures.popleft(), timeout=timeout)
-        while futures:
-            yield self.processes.get(futures.popleft(), timeout=timeout)
+            answers.append(self.request(Request(function, indices, (*seed_key, position))))
+            if len(answers) > self._depth:
+                yield answers.popleft()(timeout=timeout)
+        while answers:
+            yield answers.popleft()(timeout=timeout)
+
+    def request(self, request: Request, is_forwarded: bool = False) -> Callable[..., Any]:
+        """Call `LoadingProcesses.submit`, and return the `LoadingProcesses.get` for its answer."""
+        with self._lock:
+            self._restart_if_expired()
+            return partial(self.processes.get, self.processes.submit(request, is_forwarded))
+
+    def expire(self) -> None:
+        """Restart the processes before the next batch, unless they are persistent. The dataset may have changed."""
+        self._is_expired = not self.processes.options.persistent_workers
 
     def follow(self, samplers: Sequence[Stream], workers: int, is_forwarded: bool) -> None:
         """Set the samplers for `take`, the number of workers that call it, and whether they are other processes."""
@@ -49,12 +64,14 @@ class Prefetcher:
         self._samplers = samplers
         self._workers = workers
 
-    def load_first(self, batches: Iterable[tuple[int, int]]) -> None:
-        """Have each process load one of these batches, given as (shard, position), unless training has begun."""
-        if not self._next and not self._pending:
-            for key in islice(batches, self.processes.options.num_workers):
-                self._pending[key] = self._submit(*key)
-            for future in self._pending.values():
+    def load_first(self, batches: Iterable[tuple[int, int]] = ()) -> None:
+        """Wait for one batch from each process. Before training has begun, pass the first ones as (shard, position)."""
+        count = self.processes.options.num_workers
+        with self._lock:
+            self._restart_if_expired()
+            if not self._next and not self._pending:
+                self._pending = {key: self._submit(*key) for key in islice(batches, count)}
+            for future in islice(self._pending.values(), count):
                 self.processes.wait(future, timeout=self._timeout)
 
     def take(self, shard: int, position: int, stride: int, check: Callable[[], None]) -> Any:
@@ -70,6 +87,8 @@ class Prefetcher:
         depth = self._depth if is_shared else math.ceil(self._depth / self._workers)
         sequence = (shard, stride, position % stride)
         with self._lock:
+            self._restart_if_expired()
+            processes = self.processes
             future = self._pending.pop((shard, position), None) or self._submit(shard, position)
             # Concurrent threads arrive out of order, so a later position may have been taken already.
             first = max(self._next.get(sequence, 0), position + stride)
@@ -77,11 +96,22 @@ class Prefetcher:
                 if (shard, upcoming) not in self._pending:
                     self._pending[shard, upcoming] = self._submit(shard, upcoming)
                 self._next[sequence] = upcoming + stride
-        return self.processes.get(future, check, self._timeout)
+        return processes.get(future, check, self._timeout)
 
-    def clear(self) -> None:
-        """Free the batches that were loaded ahead."""
+    def close(self) -> None:
+        """End the processes, and free the batches that were loaded ahead."""
+        with closing(self.processes):
+            self.processes.discard(self._pending.values())
         self._pending.clear()
+
+    def _restart_if_expired(self) -> None:
+        if self._is_expired:
+            self.processes.wait_until_idle()  # A training thread may have been waiting since before the pause.
+            upcoming = sorted(self._pending, key=itemgetter(1))
+            self.close()
+            self.processes = self._start()
+            self._pending = {key: self._submit(*key) for key in upcoming}
+            self._is_expired = False
 
     def _submit(self, shard: int, position: int) -> Future[Any]:
         sampler = self._samplers[shard]

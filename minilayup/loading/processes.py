@@ -2,10 +2,12 @@
 
 import itertools
 import multiprocessing
+import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait
+from contextlib import nullcontext
 from multiprocessing.util import Finalize
 from typing import Any
 
@@ -14,16 +16,20 @@ from torch._C import _remove_worker_pids
 from torch.utils.data import DataLoader
 
 from ..data.loaders import WorkerOptions
-from ..errors import DataError, ignore_warnings, warn
-from ..host.children import describe_exit, is_running
-from ..host.spawning import START_LOCK, get_context, hide_main_module
+from ..errors import DataError, ignore_warnings
+from ..host.children import describe_exit
+from ..host.script_server import use_script_server
+from ..host.spawning import START_LOCK, hide_main_module
 from ..runtime.gpu.streams import select_device
-from .messages import decode, unwrap
-from .responder import Request, Responder
+from .messages import Classes, decode, unwrap
+from .responder import SHARED_MEMORY_HINT, Request, Responder
 
 POLL_SECONDS = 0.1
-STUCK_SECONDS = 60.0
 EXIT_TIMEOUT = 2.0  # Seconds that the processes get to finish their batches before they are killed.
+EXIT_HINT = (
+    "If memory ran out, lower the DataLoader's num_workers or prefetch_factor. To debug the dataset, pass "
+    "num_workers=0."
+)
 
 
 class LoadingProcesses:
@@ -36,21 +42,20 @@ class LoadingProcesses:
         contents: The `Responder.contents`.
         classes: The classes for `decode`.
         options: The loader's options, with the number of processes and their start method.
-        seed: The seed from which ``get_worker_info().seed`` derives.
+        generator: The generator from which ``get_worker_info().seed`` is drawn.
         pinned_for: The GPU for which to copy the batches to pinned memory, or None.
-        ignores_sigterm: As in `Responder`.
+        ignored_signals: As in `Responder`.
     """
 
     def __init__(
         self,
         contents: Any,
-        classes: list[type],
+        classes: Classes,
         options: WorkerOptions,
-        seed: int,
+        generator: torch.Generator,
         pinned_for: torch.device | None,
-        ignores_sigterm: bool,
+        ignored_signals: list[int],
     ) -> None:
-        assert options.start_method is not None
         self.classes = classes
         self.options = options
         self._pinned_for = pinned_for
@@ -58,20 +63,22 @@ class LoadingProcesses:
         self._futures: dict[int, Future[Any]] = {}
         self._encoded: set[Future[Any]] = set()  # The futures whose answers another process will decode.
         self._failure = ""
-        self._may_be_stuck = options.start_method == "fork"
 
-        context = get_context(options.start_method)
+        context: Any = multiprocessing.get_context(options.start_method)
         self._queues = [context.Queue() for _ in range(options.num_workers)]
-        # The user's own loader has already warned if it has more workers than the machine has cores.
-        with hide_main_module(options.start_method != "fork"), ignore_warnings("This DataLoader|This process"):
+        with (
+            use_script_server() if options.start_method == "forkserver" else nullcontext(),
+            hide_main_module(options.start_method != "fork"),  # The `Delivery` imports it, and reports any error.
+            ignore_warnings("This DataLoader|This process"),  # The user's own loader has warned about too many workers.
+        ):
             loader = DataLoader(
-                Responder(contents, self._queues, ignores_sigterm),
+                Responder(contents, self._queues, ignored_signals),
                 batch_size=None,
                 collate_fn=tuple,
                 num_workers=options.num_workers,
                 prefetch_factor=options.prefetch_factor,
                 multiprocessing_context=context,
-                generator=torch.Generator().manual_seed(seed % 2**63),
+                generator=generator,
                 in_order=False,
             )
             answers: Any = iter(loader)
@@ -99,6 +106,23 @@ class LoadingProcesses:
         self._queues[number % len(self._queues)].put((number, request))
         return future
 
+    def ask_each(self, request: Request) -> list[Any]:
+        """Return the answers of all processes to one request."""
+        futures = [self.submit(request) for _ in self._queues]
+        return [self.get(future) for future in futures]
+
+    def wait_until_idle(self) -> None:
+        """Wait until all requests are answered."""
+        for future in list(self._futures.values()):
+            self.wait(future, timeout=self.options.timeout)
+
+    def discard(self, futures: Iterable[Future[Any]]) -> None:
+        """Free the shared memory of answers that no thread will `get`. Call this before `close`."""
+        encoded, self._encoded = self._encoded, set()
+        if torch.multiprocessing.get_sharing_strategy() == "file_system":  # Its memory outlasts the processes.
+            for future in filter(Future.done, encoded.intersection(futures)):
+                decode(future.result(), self.classes.look_up)
+
     def get(self, future: Future[Any], check: Callable[[], object] = bool, timeout: float = 0.0) -> Any:
         """`wait` for the answer to a request and return it, or raise the dataset's exception."""
         self.wait(future, check, timeout)
@@ -121,16 +145,8 @@ class LoadingProcesses:
             check()
             if failure := self._describe_exit() or self._failure:
                 raise DataError(failure)
-            waited = time.monotonic() - start
-            if 0 < timeout < waited:
+            if 0 < timeout < time.monotonic() - start:
                 raise DataError(f"No batch was loaded within the DataLoader's timeout={timeout:g}.")
-            if self._may_be_stuck and waited > STUCK_SECONDS:
-                self._may_be_stuck = False
-                warn(
-                    f"A loading process has not answered for {STUCK_SECONDS:g} s. If the dataset uses threads that "
-                    "started before the run, they do not exist in a forked process. Pass the DataLoader "
-                    "multiprocessing_context='spawn' in that case."
-                )
 
     def _receive(self, answers: Any) -> None:
         """Decode the answers in the background, so that a training thread finds its batch ready."""
@@ -139,34 +155,28 @@ class LoadingProcesses:
             if self._pinned_for is not None:
                 select_device(self._pinned_for)
             for number, message in answers:
-                future = self._futures.pop(number)
+                future = self._futures[number]
                 if future not in self._encoded:
-                    message = decode(message, self.classes, is_pinned=self._pinned_for is not None)
+                    message = decode(message, self.classes.look_up, is_pinned=self._pinned_for is not None)
                 future.set_result(message)
-                del future, message  # The batch must not outlive its use while this thread waits.
+                del self._futures[number], future, message  # The batch must not outlive its use.
         except Exception as error:  # Only text is kept, because the traceback would keep the queues alive.
             self._failure = f"A batch could not be received from a loading process ({type(error).__name__}: {error})."
 
     def _describe_exit(self) -> str:
         """Return the error message for a process that has exited, or an empty string."""
         for process in self._processes:
-            assert process.pid is not None
-            with START_LOCK:  # If the fork server has died, a running process has an exit code too.
+            with START_LOCK:
                 code = process.exitcode
-            if code is not None and not is_running(process.pid):
-                return (
-                    f"A loading process (process {process.pid}) {describe_exit(code)}. If memory ran out, lower the "
-                    "DataLoader's num_workers or prefetch_factor. To debug the dataset, pass num_workers=0."
-                )
+            if code is not None:
+                is_bus_error = -code == getattr(signal, "SIGBUS", None)  # Linux has no shared page left.
+                hint = SHARED_MEMORY_HINT if is_bus_error else EXIT_HINT
+                return f"A loading process (process {process.pid}) {describe_exit(code)}. {hint}"
         return ""
 
     def _close(self) -> None:
-        """End the processes, and free the batches that no thread has taken."""
-        unused, self._encoded = self._encoded, set()
+        """End the processes."""
         try:
-            if torch.multiprocessing.get_sharing_strategy() == "file_system":  # Its memory outlasts the processes.
-                for future in filter(Future.done, unused):
-                    decode(future.result(), self.classes)
             for queue in self._queues:
                 queue.cancel_join_thread()
                 queue.put(None)

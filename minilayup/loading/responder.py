@@ -13,16 +13,15 @@ from typing import Any, NamedTuple
 from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset, get_worker_info
 
+from ..data.generators import Generator, Seeder, find_module_generators
 from ..data.samples import Reader, Rows
 from ..host.children import exit_with_parent
-from ..host.shared_payload import SharedPayload
-from .descriptors import separate_descriptors
+from ..host.spawning import is_shared_memory_error
 from .messages import encode
-from .seeding import Generator, Seeder
 
-CONNECTION_HINT = (
-    "A forked loading process cannot use connections that were open before the run. Close the dataset's connection "
-    "first, or pass the DataLoader multiprocessing_context='spawn'."
+SHARED_MEMORY_HINT = (
+    "The batches do not fit in shared memory (/dev/shm). Raise the container's limit (in Docker: --shm-size=1g), or "
+    "lower the DataLoader's num_workers or prefetch_factor."
 )
 SWITCH_SECONDS = 2e-4  # Another thread hands over shared memory, and needs the GIL several times for each tensor.
 
@@ -45,7 +44,7 @@ class Contents(NamedTuple):
     """The inputs of a loading process: the dataset, the classes for `encode` and the generators for `Seeder`."""
 
     rows: Rows
-    classes: list[type]
+    classes: dict[int, type]
     generators: list[Generator]
 
 
@@ -56,50 +55,46 @@ class Responder(IterableDataset[tuple[int, bytes]]):
     A map-style dataset would not do, because a ``DataLoader`` decides itself when it asks for the next indices.
 
     Attributes:
-        contents: The `Contents`, which arrive in a `SharedPayload` unless the process forks.
+        contents: The `Contents`, or a `Delivery` of them. If that fails, its traceback answers the first request.
         queues: One queue of numbered requests per process. None ends a process.
-        ignores_sigterm: Whether the run continues after SIGTERM, which SLURM sends to every process of a job.
+        ignored_signals: The signals that the run survives. A terminal and SLURM send them to every process of a job.
     """
 
     contents: Any
     queues: Sequence[Queue[tuple[int, Request] | None]]
-    ignores_sigterm: bool
+    ignored_signals: list[int]
 
     def __iter__(self) -> Iterator[tuple[int, bytes]]:
         sys.setswitchinterval(SWITCH_SECONDS)
         gc.freeze()  # A forked process must not free its parent's garbage, which may hold GPU memory.
         threading.Thread(target=exit_with_parent, daemon=True).start()
-        _leave_signals_to_the_parent(self.ignores_sigterm)
+        _ignore_signals(self.ignored_signals)
 
         info = get_worker_info()
         assert info is not None
-        rows = None
-        classes: list[type] = []
-        for number, request in iter(self.queues[info.id].get, None):
-            try:
-                if rows is None:
-                    rows, classes, generators = self._open()
-                    seed = Seeder(generators)
-                if request.seed_key is not None:
-                    seed(request.seed_key)
-                answer = encode(request.function(rows, request.indices), classes)
-            except Exception as error:
-                if isinstance(error, ConnectionError):
-                    error.add_note(CONNECTION_HINT)
-                answer = encode(ExceptionWrapper(where=f"in loading process {info.id}"), classes)
-            yield number, answer
+        requests = iter(self.queues[info.id].get, None)
+        if isinstance(self.contents, str):
+            yield from ((number, encode(self.contents, {})) for number, _ in requests)
+            return
 
-    def _open(self) -> Contents:
-        contents, self.contents = self.contents, None
-        if isinstance(contents, SharedPayload):
-            return contents.open()  # type: ignore[no-any-return]
-        separate_descriptors()
-        rows, classes, generators = contents
-        return Contents(copy.copy(rows), classes, generators)  # The copy has a new lock, which no thread holds.
+        rows, classes, generators = self.contents
+        rows = copy.copy(rows)  # The copy has a new lock, which no thread held during a fork.
+        keys = {id(cls): key for key, cls in classes.items()}
+        seed = Seeder(list(dict.fromkeys([*generators, *find_module_generators()])))
+        for number, request in requests:
+            try:
+                if request.seed_key is not None:
+                    seed(request.seed_key, with_global=True)
+                answer = encode(request.function(rows, request.indices), keys)
+            except Exception as error:
+                if is_shared_memory_error(error):
+                    error.add_note(SHARED_MEMORY_HINT)
+                answer = encode(ExceptionWrapper(where=f"in loading process {info.id}"), keys)
+            yield number, answer
 
 
 def confirm_start(rows: Rows, indices: list[int]) -> None:
-    """Do nothing. The answer to this request shows that a process has received the dataset."""
+    """Do nothing. The answer to this request shows whether a process has received the dataset."""
 
 
 def initialize(rows: Rows, indices: list[int]) -> None:
@@ -108,17 +103,14 @@ def initialize(rows: Rows, indices: list[int]) -> None:
     options = rows._worker_options
     assert info is not None
     assert options is not None
-    object.__setattr__(info, "dataset", options.dataset)
+    object.__setattr__(info, "dataset", rows._dataset)
     if options.worker_init_fn is not None:
         options.worker_init_fn(info.id)
 
 
-def _leave_signals_to_the_parent(ignores_sigterm: bool) -> None:
-    """Ignore Ctrl-C, and the signals whose handlers a forked process has inherited. One may save a checkpoint."""
+def _ignore_signals(numbers: list[int]) -> None:
+    """Leave signals to the parent. An inherited handler might save a checkpoint, for example."""
     signal.set_wakeup_fd(-1)
-    for number in signal.valid_signals():
-        if callable(signal.getsignal(number)) and number != signal.SIGTERM:  # PyTorch has replaced that handler.
-            signal.signal(number, lambda *_: None)  # Unlike SIG_IGN, this does not apply to the dataset's subprocesses.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    if ignores_sigterm:
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    for number in numbers:
+        # Unlike SIG_IGN, a function does not apply to the dataset's subprocesses.
+        signal.signal(number, signal.SIG_IGN if number in (signal.SIGINT, signal.SIGTERM) else lambda *_: None)

@@ -183,7 +183,7 @@ def resume(
         cuda_graphs=False if is_read_only else cuda_graphs,
         **{name: value for name, value in overrides.items() if value is not None},
     )
-    with start_loading(plan, get_engine_name(engine), is_saved=save is not None) as plan:
+    with start_loading(plan, get_engine_name(engine), save is not None, resumed_at=state["samples"]) as plan:
         plan = validation.dry_run(plan)
         if not is_explicit_read:
             plan = replace(plan, optimizer_record=record_plan(plan))

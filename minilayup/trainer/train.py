@@ -261,7 +261,9 @@ def train(
         score_worker0=score_worker0,
         optimizer_arguments=serialize_optimizer_arguments(**optimizer_arguments),
     )
-    with start_loading(plan, engine_name, is_saved=save is not None) as plan:
+    with start_loading(
+        plan, engine_name, save is not None, resumed_at=0 if state is None else state["samples"]
+    ) as plan:
         plan = validation.dry_run(plan)
         if save is not None:  # A restarted job sees the user's objects as they are now, not as training leaves them.
             plan = replace(plan, optimizer_record=record_plan(plan))

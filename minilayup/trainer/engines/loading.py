@@ -1,17 +1,14 @@
-"""The loading processes of a run, which last from its trial batches to its last evaluation."""
+"""The datasets of a run: their loading processes, their generators, and the changes that a callback makes to them."""
 
 import copy
 import itertools
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from functools import partial
-from typing import Any
+from random import Random
 
-from ...data.samples import Rows
-from ...errors import warn
-from ...loading.inspector import Inspector
+from ...data.generators import seed_generators
 from ...loading.prefetcher import Prefetcher
 from ...loading.start import load_in_processes
 from ...runtime.gpu.streams import is_gpu
@@ -21,7 +18,7 @@ from ..config.plan import Plan
 
 
 @contextmanager
-def start_loading(plan: Plan, engine: str, is_saved: bool) -> Iterator[Plan]:
+def start_loading(plan: Plan, engine: str, is_saved: bool, resumed_at: int) -> Iterator[Plan]:
     """Yield a `Plan` whose datasets are read by their loaders' processes, if they have any.
 
     As in a plain loop, the calling process then reads no sample. A dataset may rely on its ``worker_init_fn``, or open
@@ -31,44 +28,28 @@ def start_loading(plan: Plan, engine: str, is_saved: bool) -> Iterator[Plan]:
         plan: The training configuration.
         engine: The engine's name.
         is_saved: Whether the run writes checkpoints.
+        resumed_at: The sample count of the checkpoint that the run continues from, or 0.
     """
     workers = plan.method.workers
     is_rank = engine == "torchrun"
     has_processes = engine == "processes"
-    seed = plan.seed * 1_000_003 + (int(os.getenv("RANK", "0")) if is_rank else 0)
+    key = (plan.seed, int(os.getenv("RANK", "0")) if is_rank else 0, resumed_at)
+    train_seed, test_seed = (Random(f"{split} loader {key}").getrandbits(62) for split in ("train", "test"))
     gpu = plan.devices[0] if is_gpu(plan.devices[0]) else None
     processes = workers if has_processes else 1
 
     task = copy.copy(plan.task)
     with (
-        load_in_processes(task.train, seed, gpu, is_saved, at_least=processes) as task.train,
-        load_in_processes(task.test, seed, gpu, is_saved) as task.test,
+        load_in_processes(task.train, train_seed, gpu, is_saved, at_least=processes) as task.train,
+        load_in_processes(task.test, test_seed, gpu, is_saved) as task.test,
+        ExitStack() as cleanup,
     ):
         if isinstance(prefetcher := task.train._prefetcher, Prefetcher):
             samplers = task.streams(workers, plan.batch_size, plan.seed, plan.shuffle)
             prefetcher.follow(samplers, 1 if is_rank else workers, is_forwarded=has_processes)
-        on_evaluation = plan.on_evaluation
-        copied = [rows for rows in (task.train, task.test) if rows._prefetcher is not None]
-        if on_evaluation is not None and copied:
-            on_evaluation = partial(_call_and_check, on_evaluation, copied)
-        yield replace(plan, task=task, on_evaluation=on_evaluation)
-
-
-def _call_and_check(callback: Callable[..., object], datasets: list[Rows], *arguments: Any) -> object:
-    """Call a user's callback, and warn once if it changes one of the datasets that other processes have copied."""
-
-    def hash_datasets() -> list[bytes]:
-        return [Inspector(rows).digest for rows in datasets]
-
-    before = hash_datasets()
-    outcome = callback(*arguments)
-    if hash_datasets() != before:
-        datasets.clear()
-        warn(
-            "on_evaluation has changed a dataset, which has no effect, because the DataLoader's processes keep their "
-            "own copies. Store the value in a tensor after calling share_memory_() on it, or pass num_workers=0."
-        )
-    return outcome
+        elif task.train.is_dataset and (is_rank or resumed_at):  # Another rank or run has had the same generators.
+            cleanup.enter_context(seed_generators(task.train, key))
+        yield replace(plan, task=task)
 
 
 def load_first_batches(run: Run) -> None:

@@ -8,10 +8,12 @@ continue without it.
 import gc
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 
 from ...data.samples import Rows
 from ...errors import ArgumentError, WorkerLost, choose, number
@@ -84,8 +86,9 @@ def run_in_processes(engine: Processes, segment: Segment) -> Evaluator:
     if on_gpu:
         _check_gpu_merge_order(plan.method)
     context = get_context(engine.start or "forkserver")
-    worker_plan = _make_worker_plan(plan, on_gpu)
-    imports_main = check_sendable(_get_user_parts(worker_plan))
+    # A CPU copy is enough, because workers find the weights in shared memory.
+    model = copy_model(plan.model, alias_on(torch.device("cpu"))).cpu() if on_gpu else plan.model
+    imports_main = check_sendable(_get_user_parts(_make_worker_plan(plan, model)))
 
     sizes = _assemble(plan).run.memory.sizes()  # a dry run in private memory
     gc.collect()  # that run and finished ones contain reference cycles, which keep their memory alive
@@ -110,7 +113,7 @@ def run_in_processes(engine: Processes, segment: Segment) -> Evaluator:
         try:
             # Sending the plan moves the dataset into shared memory.
             with hide_main_module(not imports_main), explain_shared_memory_errors(ALTERNATIVE):
-                payload = SharedPayload(worker_plan)
+                payload = SharedPayload(_make_worker_plan(plan, model))  # The first callback has run by now.
                 pool.start_processes(context, payload, blocks, segment)
             pool.wait_until_ready(segment)
         except WorkerLost, OSError, EOFError:
@@ -121,6 +124,9 @@ def run_in_processes(engine: Processes, segment: Segment) -> Evaluator:
             run.clock.ended = segment.seconds
             return evaluator
 
+        if not isinstance(plan.task.train._prefetcher, Prefetcher) or _may_read_dataset(plan):
+            cleanup.callback(setattr, segment, "update_workers", segment.update_workers)
+            segment.update_workers = partial(_send_dataset, pool, plan, imports_main)
         pool.start_training(segment.seconds)
         while pool.active:
             pool.poll()
@@ -171,21 +177,33 @@ def _check_gpu_merge_order(method: Method) -> None:
         )
 
 
-def _make_worker_plan(plan: Plan, on_gpu: bool) -> Plan:
+def _make_worker_plan(plan: Plan, model: nn.Module) -> Plan:
     """Return the `Plan` to send to worker processes, without the model factory and what only evaluation needs."""
-    # A CPU copy is enough, because workers find the weights in shared memory.
-    model = copy_model(plan.model, alias_on(torch.device("cpu"))).cpu() if on_gpu else plan.model
-    train = plan.task.train
-    if isinstance(prefetcher := train._prefetcher, Prefetcher):  # Workers get their batches from this process.
-        train = Rows(train)
-        train._worker_options = None
-        if type(plan.task) is Task and is_builtin(plan.method):  # Other code may read the dataset itself.
-            train.source = train.collate_fn = None
-        train._prefetcher = RemotePrefetcher(
-            prefetcher.processes.classes, on_gpu and prefetcher.processes.options.pin_memory
-        )
+    train = _make_worker_rows(plan)
     task = replace(plan.task, model=model, accuracy=None, train=train, test=train)
     return replace(plan, model=model, task=task, on_evaluation=None)
+
+
+def _make_worker_rows(plan: Plan) -> Rows:
+    train = Rows(plan.task.train)
+    if isinstance(prefetcher := train._prefetcher, Prefetcher):  # Workers get their batches from this process.
+        train._worker_options = None
+        train._prefetcher = RemotePrefetcher(is_gpu(plan.devices[0]) and prefetcher.processes.options.pin_memory)
+        if not _may_read_dataset(plan):
+            train.source = train._dataset = train.collate_fn = None
+    return train
+
+
+def _may_read_dataset(plan: Plan) -> bool:
+    """Return whether workers run code that may read the dataset itself, even if it has loading processes."""
+    return type(plan.task) is not Task or not is_builtin(plan.method)
+
+
+def _send_dataset(pool: WorkerPool, plan: Plan, imports_main: bool) -> None:
+    """Replace the workers' copies of the training set, which ``on_evaluation`` may have changed."""
+    with hide_main_module(not imports_main), explain_shared_memory_errors(ALTERNATIVE):
+        payload = SharedPayload(_make_worker_rows(plan))
+    pool.send_dataset(payload)
 
 
 def _assemble(plan: Plan, memory: SharedMemory | None = None, until: int | None = None) -> Assembly:

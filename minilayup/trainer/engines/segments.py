@@ -16,8 +16,9 @@ from typing import Any
 from torch import nn
 
 from ...display.progress import ProgressLog, progress_bar
-from ...errors import DIVERGENCE_ADVICE, Diverged, SetupError, WorkerLost, warn
+from ...errors import DIVERGENCE_ADVICE, DataError, Diverged, SetupError, WorkerLost, warn
 from ...host.signals import DeferredSignals
+from ...loading.prefetcher import Prefetcher
 from ...runtime.comm.transport import warn_about_skipped_sends
 from ...runtime.gpu.streams import is_gpu
 from ...runtime.run import Run
@@ -65,6 +66,7 @@ class Segment:
         attempts: The `Saver.attempts`.
         resumed_at: The sample count of the file that the run has resumed from, or 0.
         log: The previous segment's progress log, whose clock continues.
+        update_workers: The engine's function that sends the training set to its worker processes again.
     """
 
     plan: Plan
@@ -87,6 +89,7 @@ class Segment:
     attempts: list[str] = field(default_factory=list)
     resumed_at: int = 0
     log: ProgressLog | None = None
+    update_workers: Callable[[], None] = lambda: None
 
     @property
     def is_resumed(self) -> bool:
@@ -97,7 +100,7 @@ class Segment:
         """Request a graceful stop."""
         self.stopped = True
 
-    def guard(self, callback: Callable[..., Any] | None) -> Callable[..., Any] | None:
+    def guard(self, callback: Callable[..., Any] | None) -> Any:
         """Wrap a user's callback so that an exception in it stops the run gracefully, if the run is saved."""
         if callback is None or not self.is_saved:
             return callback
@@ -147,7 +150,20 @@ class Segment:
         """Prepare a newly assembled run for being saved. `begin` calls this."""
         self.non_finite = count_non_finite_state(evaluator.run)
         evaluator.on_evaluation = self.guard(self.plan.on_evaluation)
+        evaluator.reload_data = self.guard(partial(self._reload_data, evaluator.run))
         evaluator.is_interrupted = lambda: self.stopped
+
+    def _reload_data(self, run: Run) -> None:
+        """Let the next batches reflect what ``on_evaluation`` has done to the datasets, while the clock is paused."""
+        for rows in (run.task.train, run.task.test):
+            rows._refresh()
+        if isinstance(prefetcher := run.task.train._prefetcher, Prefetcher) and not run.budget.closed:
+            try:
+                prefetcher.load_first()
+            except DataError:
+                if not self.stopped:  # A signal to the process group kills the processes that have no handler yet.
+                    raise
+        self.update_workers()
 
     def begin(self, evaluator: Evaluator) -> None:
         """Load the checkpoint into a newly assembled run. Without one, evaluate the initial weights."""

@@ -1,8 +1,8 @@
 """A worker process of the process engine. It rebuilds the run over shared memory and runs one worker's threads.
 
 The worker sends `Ready` through its pipe, receives the common clock origin, trains, and sends `Finished` or `Failed`.
-Any further message from the parent stops training. On a second pipe, the parent asks for the model's state. On a
-third, the worker asks for its batches if the task has loading processes.
+Any further message from the parent stops training. On a second pipe, the parent asks for the model's state, or
+sends a changed dataset. On a third, the worker asks for its batches if the task has loading processes.
 """
 
 import gc
@@ -25,6 +25,8 @@ from torch import Tensor
 from torch.distributed import FileStore, Store  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 
+from ...data.generators import Seeder, find_generators
+from ...data.samples import Rows
 from ...host.children import exit_with_parent
 from ...host.packing import pack, unpack
 from ...host.process_state import get_library_rng_states, reset_start_method, seeded, set_library_rng_states
@@ -33,9 +35,9 @@ from ...host.signals import handle_in_this_process
 from ...loading.remote import RemotePrefetcher
 from ...runtime.comm.collectives import PollingCollectives, ProcessGroupCollectives
 from ...runtime.comm.pending import choose_backend, connect_gpus, init_group_on
-from ...runtime.gpu.streams import select_device
+from ...runtime.gpu.streams import select_device, synchronize
 from ...runtime.method import Method
-from ...runtime.run import Diverged
+from ...runtime.run import Diverged, Run
 from ...runtime.scheduling.clocks import RealClock
 from ...runtime.scheduling.threads import ProgramError, Stop
 from ...weights.memory import SharedMemory
@@ -165,9 +167,13 @@ def _train_and_report(
         with seeded(config.seed):
             pipe.send(_train(plan, config, pipe, state_pipe))
     except BaseException as error:
-        cause = error.__cause__ if isinstance(error, ProgramError) and error.__cause__ else error
-        message = str(error) if isinstance(error, (ProgramError, Diverged)) else repr(error)
-        pipe.send(Failed(message, _make_picklable(cause)))
+        pipe.send(_describe_failure(error))
+
+
+def _describe_failure(error: BaseException) -> Failed:
+    cause = error.__cause__ if isinstance(error, ProgramError) and error.__cause__ else error
+    message = str(error) if isinstance(error, (ProgramError, Diverged)) else repr(error)
+    return Failed(message, _make_picklable(cause))
 
 
 def _train(plan: Plan, config: WorkerConfig, pipe: Connection, state_pipe: Connection) -> Finished:
@@ -192,6 +198,7 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection, state_pipe: Conne
     run.model_states.device = config.device
     run.model_states.load(unpack(config.model_states))
     devices = plan.devices if run.workers == 1 else [config.device]  # a model in blocks spans all devices
+    _seed_dataset(run, rank, run.task.train)
     if torch_state := config.rng_states.get(str(rank)):
         clock.rng_state = torch.tensor(torch_state, dtype=torch.uint8)
     set_library_rng_states(config.rng_states.get(f"libraries {rank}"))
@@ -222,7 +229,7 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection, state_pipe: Conne
 
     clock.on_pause = on_pause
     clock.on_ready = on_ready
-    threading.Thread(target=_serve_states, args=[weakref.ref(run), config.device, state_pipe], daemon=True).start()
+    threading.Thread(target=_serve, args=[weakref.ref(run), rank, state_pipe], daemon=True).start()
     clock.run(programs, on_tick)
 
     assembly.warn_about_replaced_state()
@@ -240,12 +247,33 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection, state_pipe: Conne
     )
 
 
-def _serve_states(get_run: Callable[[], Any], device: torch.device, pipe: Connection) -> None:
-    """Answer each request for the model's state at once. The reference to the run is weak, to let it be freed."""
-    select_device(device)
+def _serve(get_run: Callable[[], Any], rank: int, pipe: Connection) -> None:
+    """Answer each request of `WorkerPool._ask` at once. The reference to the run is weak, to let it be freed."""
     with pipe, suppress(EOFError, OSError):  # The parent has ended the run.
-        while pipe.recv() and get_run():
-            pipe.send(pack(get_run().model_states.save(is_update=True)))
+        while pipe.poll(None) and get_run():
+            pipe.send(_answer(get_run(), rank, pipe.recv()))
+
+
+def _answer(run: Run, rank: int, dataset: SharedPayload | None) -> bytes | Failed | None:
+    """Return the model's state or, given a ``dataset``, replace the training set."""
+    select_device(run.device(rank))
+    if dataset is None:
+        return pack(run.model_states.save(is_update=True))
+    try:
+        rows, received = run.task.train, dataset.open()
+        _seed_dataset(run, rank, received)
+        rows.source, rows._dataset, rows.collate_fn = received.source, received._dataset, received.collate_fn
+        rows._refresh()
+        synchronize(run.devices)
+    except Exception as error:
+        return _describe_failure(error)
+    return None
+
+
+def _seed_dataset(run: Run, rank: int, rows: Rows) -> None:
+    """Give the generators of a new copy of the training set numbers that no other copy has drawn."""
+    if rows.is_dataset:
+        Seeder(find_generators(rows))((run.seed, rank, run.samples))
 
 
 def join_process_group(

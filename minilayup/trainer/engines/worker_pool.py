@@ -1,5 +1,6 @@
 """Supervision of worker processes: startup, failure detection and shutdown."""
 
+import threading
 import time
 from contextlib import suppress
 from multiprocessing.connection import Connection, wait
@@ -13,7 +14,7 @@ from ...errors import WorkerLost, warn
 from ...host.children import describe_exit, is_running
 from ...host.packing import pack, unpack
 from ...host.process_state import get_worker_environment
-from ...host.shared_payload import SharedPayload
+from ...host.shared_payload import ChildPickler, SharedPayload
 from ...host.spawning import START_LOCK, StartArgument, hide_main_module, suggest_nccl_fix, suggest_startup_fixes
 from ...loading.prefetcher import Prefetcher
 from ...loading.remote import PrefetchServer
@@ -150,20 +151,32 @@ class WorkerPool:
     def _fetch_model_state(self) -> None:
         """Get the model state of the lowest surviving worker for an evaluation, unless it has sent its final one."""
         run = self._run
-        asked = None
         while (rank := next((r for r, is_lost in enumerate(run.is_lost) if not is_lost), None)) in self.active:
-            pipe = self._state_pipes[rank]
+            if (state := self._ask(rank, None)) is not None:
+                run.model_states.load(unpack(state), is_update=rank == self._state_source)
+                self._state_source = rank
+                return
+
+    def send_dataset(self, payload: SharedPayload) -> None:
+        """Replace the training set of each worker of a paused run."""
+        for rank in sorted(self.active):
+            if rank in self.active and isinstance(failure := self._ask(rank, payload), worker.Failed):
+                self._on_failed(rank, failure)
+
+    def _ask(self, rank: int, request: SharedPayload | None) -> Any:
+        """Return a paused worker's answer on its state pipe, or None if it finishes or is lost first."""
+        pipe = self._state_pipes[rank]
+        deadline = time.perf_counter() + self._patience
+        # Sending a large request would block for as long as the worker hangs.
+        threading.Thread(target=_send_bytes, args=[pipe, ChildPickler.dumps(request)], daemon=True).start()
+        while rank in self.active:
             with suppress(EOFError, OSError):  # The worker has exited, and its other pipe says why.
-                if rank != asked:
-                    asked, deadline = rank, time.perf_counter() + self._patience
-                    pipe.send(True)
                 if pipe.poll(0.05):
-                    run.model_states.load(unpack(pipe.recv()), is_update=rank == self._state_source)
-                    self._state_source = rank
-                    return
+                    return pipe.recv()
             self._receive_messages()
             if rank in self.active and time.perf_counter() > deadline:  # The run's clock stands still.
                 self._kill_silent(rank)
+        return None
 
     def shutdown(self) -> None:
         """Stop and join all worker processes, killing those that do not exit in time."""
@@ -300,3 +313,8 @@ class WorkerPool:
     def _get_last_heartbeat(self, rank: int) -> float:
         """Return the clock time of the latest heartbeat from any thread of a worker."""
         return max(self._run.heartbeats[program.index] for program in get_worker_programs(self._run, rank))
+
+
+def _send_bytes(pipe: Connection, message: bytes | memoryview) -> None:
+    with suppress(OSError):  # `poll` detects dead workers
+        pipe.send_bytes(message)

@@ -58,6 +58,7 @@ class Evaluator:
     Attributes:
         points: The evaluations so far.
         on_evaluation: Callback for each point and its averaged model, or None. Returning True stops the run.
+        reload_data: Function that passes the callback's changes to the datasets on to the threads that train.
         unscored: The first error raised while scoring, or an empty string.
         watched: The `loss_totals` at the last call of `Watch.loss`.
         complete: Whether this process holds the whole state of the run. In a multi-node run only one rank does, and
@@ -73,6 +74,7 @@ class Evaluator:
         self.run = run
         self.points: list[Point] = []
         self.on_evaluation: EvaluationCallback | None = None
+        self.reload_data: Callable[[], None] = lambda: None
         self.unscored = ""
         self.watched = (0.0, 0)
         self.has_stopped_early = False
@@ -172,6 +174,8 @@ class Evaluator:
             self.stop_early()
         if not is_last:  # The weights may still change in a final synchronization, so result() reports that point.
             self._report(point, model)
+            if self.on_evaluation is not None:
+                self.reload_data()
         if self.is_interrupted():
             self.run.budget.close()
         if self.run.plan.traits.collects_features:

@@ -1,0 +1,114 @@
+"""The seeding of a dataset's random generators. Without it, each copy of the dataset would draw the same numbers."""
+
+import os
+import pickle
+import random
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from types import CellType, FunctionType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+
+from ..host.code_pickler import CodePickler
+
+type Generator = torch.Generator | random.Random | np.random.BitGenerator  # NumPy's generators each hold one of these.
+
+GENERATORS = (torch.Generator, random.Random, np.random.BitGenerator)
+
+
+class Seeder:
+    """A function that seeds random generators, given a tuple of numbers.
+
+    Args:
+        generators: The generators. Those with equal states stay equal, as for an image and its mask.
+    """
+
+    def __init__(self, generators: Sequence[Generator]) -> None:
+        self._generators = generators
+        positions: dict[float, int] = {}
+        self._positions = [positions.setdefault(_draw(generator), len(positions)) for generator in generators]
+
+    def __call__(self, key: tuple[int, ...], with_global: bool = False) -> None:
+        """Seed the generators, and ``with_global`` also the global ones of PyTorch, Python and NumPy."""
+        # The three libraries share an algorithm, so equal seeds would give related numbers.
+        sequence = np.random.SeedSequence(key[0], spawn_key=key[1:])
+        torch_seed, python_seed, numpy_seed, *seeds = sequence.generate_state(3 + len(self._generators)).tolist()
+        if with_global:
+            torch.default_generator.manual_seed(torch_seed)
+            random.seed(python_seed)
+            np.random.seed(numpy_seed)
+        for generator, position in zip(self._generators, self._positions):
+            _seed(generator, seeds[position])
+
+
+@contextmanager
+def seed_generators(owner: object, key: tuple[int, ...]) -> Iterator[None]:
+    """Seed the generators that an object holds, and restore their states on exit."""
+    generators: list[Any] = find_generators(owner)
+    states = [generator.__reduce__()[2] for generator in generators]
+    Seeder(generators)(key)
+    try:
+        yield
+    finally:
+        for generator, state in zip(generators, states):
+            generator.__setstate__(state)
+
+
+def find_generators(owner: object) -> list[Generator]:
+    """Return the generators that a pickle of an object would contain, even if other parts cannot be pickled."""
+    return Survey(owner).generators
+
+
+def find_module_generators() -> list[Generator]:
+    """Return the generators that are global variables of the program's modules. A forked process inherits them."""
+    generators = []
+    for name, module in sorted(sys.modules.copy().items()):
+        package = name.partition(".")[0]
+        if type(module) is ModuleType and package not in sys.stdlib_module_names and package not in ("torch", "numpy"):
+            for value in vars(module).values():
+                if issubclass(type(value), (np.random.Generator, np.random.RandomState)):
+                    generators.append(value._bit_generator)
+                elif issubclass(type(value), GENERATORS):
+                    generators.append(value)
+    return generators
+
+
+class Survey(CodePickler):
+    """A pickler that only finds the generators and the `copied_classes` of an object which is not sent anywhere."""
+
+    def __init__(self, owner: object) -> None:
+        self.generators: list[Generator] = []
+        with open(os.devnull, "wb") as file, suppress(RecursionError):  # The rest is nested too deeply for pickle.
+            super().__init__(file)
+            self.dump(owner)
+
+    def reducer_override(self, obj: Any) -> Any:
+        is_data = isinstance(obj, torch.Tensor) or (isinstance(obj, np.ndarray) and not obj.dtype.hasobject)
+        if isinstance(obj, GENERATORS) and not isinstance(obj, random.SystemRandom):
+            self.generators.append(obj)
+        elif not is_data:  # An array may map a file that exceeds the memory.
+            with suppress(Exception):  # It is an open file, a lock or a connection, for example.
+                reduction = super().reducer_override(obj)
+                if reduction is NotImplemented and not isinstance(obj, (type, FunctionType, CellType)):
+                    reduction = obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+                if not isinstance(reduction, str):  # That is the name of a global variable.
+                    return reduction
+        return tuple, ()
+
+
+def _draw(generator: Generator) -> float:
+    if isinstance(generator, torch.Generator):
+        return torch.rand((), generator=generator, dtype=torch.float64, device=generator.device).item()
+    return generator.random() if isinstance(generator, random.Random) else generator.random_raw()
+
+
+def _seed(generator: Generator, seed: int) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(seed)
+    elif isinstance(generator, random.Random):
+        generator.seed(seed)
+    else:
+        generator.state = type(generator)(seed).state
