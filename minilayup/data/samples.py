@@ -113,7 +113,8 @@ class Rows:
             self._worker_options = None  # Selecting from tensors is faster than any other process.
         if self._count == 0:
             raise ArgumentError("The dataset is empty. Pass at least one sample.")
-        self._dataset_length = len(self._dataset) if self.is_dataset else self._count  # The source may be a subset.
+        # The source may be only a subset of it.
+        self._dataset_length = len(self._dataset) if self.is_dataset else self._count  # type: ignore[arg-type]
 
     def __len__(self) -> int:
         return self._count

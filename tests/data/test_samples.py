@@ -132,7 +132,7 @@ def test_invalid_sources_are_rejected(source: Any, message: str) -> None:
         Rows(source)
 
 
-def test_variable_length_items_suggest_a_collate_fn():
+def test_variable_length_items_raise_pytorchs_error():
     samples = Rows(ListDataset([torch.zeros(3), torch.zeros(4)]))
-    with pytest.raises(ArgumentError, match=r"Pad them .*Task\(collate_fn="):
+    with pytest.raises(RuntimeError, match="stack expects each tensor to be equal size"):
         samples.batch(torch.tensor([0, 1]))

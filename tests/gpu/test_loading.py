@@ -4,7 +4,7 @@ import pytest
 import torch
 from gpus import ONE_GPU, engines, placements
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, default_collate
+from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate
 
 import minilayup as lu
 
@@ -57,3 +57,14 @@ def test_batches_are_pinned_if_the_loader_says_so(engine, pin_memory, devices):
     assert not result.unscored
     torch.testing.assert_close(result.model.weight, expected.model.weight)
     assert result.score == pytest.approx(expected.score)
+
+
+@engines
+def test_tensors_that_a_callback_changes_are_copied_to_the_gpu_again(engine):
+    def relabel_and_train(**options):
+        dataset = TensorDataset(X.clone(), Y.clone())
+        task = lu.Task(MODEL, DataLoader(dataset, 4), (X, Y), lambda model, xy: (model(xy[0]) - xy[1]).square().mean())
+        options |= {"epochs": 2, "evaluate_every": len(X), "on_evaluation": lambda *_: dataset.tensors[1].add_(1)}
+        return lu.train(task, lu.SGD(), progress=False, **options).model.bias.cpu()
+
+    torch.testing.assert_close(relabel_and_train(engine=engine, devices=ONE_GPU), relabel_and_train())

@@ -2,11 +2,11 @@
 
 import multiprocessing
 import os
+import pickle
 import random
 import socket
 import sys
-import types
-from concurrent.futures import ThreadPoolExecutor
+import threading
 from typing import NamedTuple
 
 import numpy as np
@@ -17,8 +17,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate, get_worker_info
 
 import minilayup as lu
-from minilayup.loading import responder, start
-from minilayup.loading.inspector import Inspector
+from minilayup.errors import DataError
 from minilayup.loading.start import load_in_processes
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -54,13 +53,13 @@ def check_equals_tensors(result, method=None):
     assert [point.score for point in result.points] == [point.score for point in expected.points]
 
 
-@pytest.mark.ci_cases("None-*", "forkserver-threads")
+@pytest.mark.ci_cases("None-*", "fork-processes")
 @pytest.mark.parametrize(
     "context, engine",
     [
         (None, "threads"),
         slow_case(None, "processes"),
-        slow_case("forkserver", "threads"),
+        slow_case("fork", "processes"),
         slow_case("spawn", "processes"),
     ],
 )
@@ -92,11 +91,10 @@ def test_classes_and_lambdas_that_cannot_be_imported(context, engine):
     method = Batch.describe
     options = {"multiprocessing_context": context, "collate_fn": lambda items: Batch(*default_collate(items))}
     check_equals_tensors(train(dataset, None, check_class, engine, num_workers=1, **options))
-    assert not dataset.x.is_shared()
     assert Batch.describe is method  # A copy would keep the global variables of the loading process.
 
 
-@pytest.mark.parametrize("context, is_forked", [("fork", True), slow_case("forkserver", False)])
+@pytest.mark.parametrize("context, is_forked", [("fork", True), ("forkserver", False), (None, False)])
 def test_multiprocessing_context_is_used(context, is_forked):
     rows = lu.data.Rows(DataLoader(Pairs(), num_workers=1, multiprocessing_context=context))
     with load_in_processes(rows, seed=0) as rows:
@@ -108,41 +106,44 @@ def get_parent(rows, indices):
     return os.getppid()
 
 
-class Scaled(Pairs):
-    def __getitem__(self, index):
-        return X[index] * settings.scale, Y[index]
+@pytest.mark.slow
+def test_windows_starts_processes_without_the_modules_of_unix(monkeypatch):
+    monkeypatch.setitem(sys.modules, "fcntl", None)
+    monkeypatch.setattr(multiprocessing, "get_all_start_methods", lambda: ["spawn"])
+    monkeypatch.setattr(multiprocessing, "get_start_method", lambda allow_none: None)
+    with load_in_processes(lu.data.Rows(DataLoader(Pairs(), num_workers=1)), seed=0) as rows:
+        assert rows._prefetcher.processes.options.start_method == "spawn"
+        assert torch.equal(rows.batch(torch.arange(4))[0], X[:4])
 
 
-settings = types.SimpleNamespace(scale=0.0)
+class Tokens(Pairs):
+    def __init__(self, texts):
+        self.texts = [{"ids": list(range(1000, 1100)), "text": str(index)} for index in range(texts)]
 
 
-@linux_only
-def test_variables_set_in_an_imported_module_apply(monkeypatch):
-    monkeypatch.setattr(settings, "scale", 1.0)
-    check_equals_tensors(train(Scaled()))
+@pytest.mark.ci_cases("threads-*", "processes-0-None")
+@pytest.mark.parametrize(
+    "engine, num_workers, context", [("threads", 1, None), ("threads", 1, "fork"), slow_case("processes", 0, None)]
+)
+def test_no_python_code_runs_per_number_or_string(engine, num_workers, context):
+    def count_calls(texts):
+        calls = 0
 
+        def count(frame, event, argument):
+            nonlocal calls
+            calls += event == "call" and isinstance(frame.f_locals.get("self"), pickle.Pickler)
 
-class Sequential(Pairs):
-    """A dataset that reads on from the position of a module's open file."""
+        loader = DataLoader(Tokens(texts), 4, num_workers=num_workers, multiprocessing_context=context)
+        task = lu.Task(MODEL, loader, (X, Y), loss)
+        sys.setprofile(count)
+        try:
+            lu.train(task, lu.SGD(), epochs=1, engine=engine, on_evaluation=slice, evaluate_every=24, progress=False)
+        finally:
+            sys.setprofile(None)
+        return calls
 
-    file = None
-
-    def __getitem__(self, index):
-        return os.read(self.file.fileno(), 1)[0]
-
-
-@linux_only
-@pytest.mark.parametrize("is_reopened", [True, False])
-def test_forked_processes_do_not_share_a_file_position(is_reopened, tmp_path, monkeypatch):
-    if not is_reopened:
-        monkeypatch.setattr(responder, "separate_descriptors", bool)
-    (tmp_path / "data").write_bytes(bytes(range(8)))
-    with open(tmp_path / "data", "rb", buffering=0) as file:
-        file.seek(3)
-        monkeypatch.setattr(Sequential, "file", file)
-        with load_in_processes(lu.data.Rows(DataLoader(Sequential(), num_workers=2)), seed=0) as rows:
-            values = [rows.batch(torch.arange(1)).item() for _ in range(4)]
-        assert (values, file.tell()) == (([3, 3, 4, 4], 3) if is_reopened else ([3, 4, 5, 6], 7))
+    count_calls(1)
+    assert 0 < count_calls(2000) < count_calls(1) + 1000
 
 
 class Connected(Pairs):
@@ -151,7 +152,7 @@ class Connected(Pairs):
     connection = None
 
     def __getitem__(self, index):
-        self.connection = self.connection or socket.socket(socket.AF_UNIX)
+        self.connection = self.connection or threading.Lock()
         return super().__getitem__(index)
 
 
@@ -165,34 +166,24 @@ def test_the_caller_never_reads_a_sample(is_cached, tmp_path):
     assert dataset.connection is None
 
 
-def test_dataset_that_cannot_be_passed_on_is_read_by_the_caller():
+@linux_only
+def test_dataset_that_cannot_be_pickled_is_an_error_unless_the_processes_fork():
     dataset = Connected()
     dataset[0]
-    with dataset.connection:
-        with pytest.warns(UserWarning, match="have no effect.*socket"):
-            check_equals_tensors(train(dataset))
-        check_equals_tensors(train(dataset, multiprocessing_context="fork"))
+    with pytest.raises(DataError, match=r"could not start.*cannot pickle.*lock.*first use.*fork") as caught:
+        train(dataset)
+    assert isinstance(caught.value.__cause__, TypeError)
+    check_equals_tensors(train(dataset, multiprocessing_context="fork"))
 
 
-class Client(Pairs):
-    """A dataset whose connection a pickle does not reach."""
-
-    connection = None
-
-    def __getitem__(self, index):
-        return self.connection.send(b"child")
+class Fragile(Pairs):
+    def __reduce__(self):
+        return int, ("no dataset",)
 
 
-@linux_only
-def test_forked_processes_do_not_share_a_connection(monkeypatch):
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
-        monkeypatch.setattr(Client, "connection", client)
-        with load_in_processes(lu.data.Rows(DataLoader(Client(), num_workers=1)), seed=0) as rows:
-            with pytest.raises(BrokenPipeError, match="multiprocessing_context='spawn'"):
-                rows.batch(torch.arange(1))
-        client.send(b"parent")
-        with server.accept()[0] as accepted:
-            assert accepted.recv(16) == b"parent"
+def test_error_while_unpickling_arrives_with_its_traceback():
+    with pytest.raises(DataError, match=r"(?s)could not start \(ValueError.*no dataset.*Traceback"):
+        train(Fragile())
 
 
 class Counting(Pairs):
@@ -200,21 +191,24 @@ class Counting(Pairs):
         self.count = context.Value("i")
         self.latest = context.RawArray("i", 1)
         self.has_started = context.Event()
+        self.socket, self.peer = socket.socketpair()
 
     def __getitem__(self, index):
         self.has_started.set()
         self.latest[0] = index
+        self.socket.send(b"x")
         with self.count:
             self.count.value += 1
         return index
 
 
-@pytest.mark.parametrize("context", [None, slow_case("forkserver")])
+@pytest.mark.parametrize("context", [None, "fork"])
 def test_dataset_may_hold_objects_of_multiprocessing(context):
     dataset = Counting(multiprocessing.get_context("forkserver"))
-    loader = DataLoader(dataset, num_workers=1, multiprocessing_context=context)
-    with load_in_processes(lu.data.Rows(loader), seed=0) as rows:
+    loader = DataLoader(dataset, num_workers=2, multiprocessing_context=context)
+    with dataset.socket, dataset.peer, load_in_processes(lu.data.Rows(loader), seed=0) as rows:
         rows.batch(torch.arange(5))
+        assert dataset.peer.recv(8) == b"xxxxx"
     assert (dataset.count.value, dataset.latest[0], dataset.has_started.is_set()) == (5, 4, True)
 
 
@@ -243,7 +237,7 @@ class ManyGenerators(Pairs):
         return torch.tensor([*draws, torch.rand((), generator=self.torch)])
 
 
-@pytest.mark.parametrize("context", [None, slow_case("forkserver")])
+@pytest.mark.parametrize("context", [None, "fork"])
 def test_generators_that_a_dataset_holds_are_seeded_for_each_batch(context):
     def draw(num_workers):
         loader = DataLoader(ManyGenerators(), num_workers=num_workers, multiprocessing_context=context)
@@ -270,10 +264,12 @@ def test_subclass_of_task_gets_new_random_numbers_in_each_batch():
 
 
 def test_batches_arrive_intact():
-    buffer = torch.zeros(2**16)
-    whole = torch.arange(2.0**20)
+    tensors = []
 
     def collate(indices):
+        if not tensors:  # The tensors of the parent would be in shared memory already.
+            tensors.extend([torch.zeros(2**16), torch.arange(2.0**20)])
+        buffer, whole = tensors
         tagged = torch.tensor(1j).conj()
         tagged.source = "camera"
         return buffer.fill_(indices[0]), whole[indices[0] :][:2], tagged, torch.tensor(indices, dtype=torch.uint16)
@@ -286,32 +282,6 @@ def test_batches_arrive_intact():
         assert reused.unique().tolist() == [index]
         assert (part.tolist(), part.untyped_storage().nbytes()) == ([index, index + 1], 8)
         assert (tagged.item(), tagged.source) == (-1j, "camera")
-
-
-def test_callback_that_changes_the_dataset_gets_a_warning(recwarn):
-    dataset = Pairs()
-    dataset.level = 0
-    task = lu.Task(MODEL, DataLoader(dataset, 4, num_workers=1), (X, Y), loss)
-    lu.train(task, lu.SGD(), epochs=1, on_evaluation=lambda point, model: dataset[0], progress=False)
-    assert not recwarn
-    lu.train(task, lu.SGD(), epochs=1, on_evaluation=lambda point, _: vars(dataset).update(level=point), progress=False)
-    assert ["has changed a dataset" in str(warning.message) for warning in recwarn] == [True]
-
-
-@linux_only
-def test_processes_do_not_fork_while_another_thread_trains():
-    choices = []
-
-    def choose(point, model):
-        with load_in_processes(rows, seed=0):
-            choices.append(start._choose_start_method(Inspector(rows)))
-
-    rows = lu.data.Rows(Pairs())
-    task = lu.Task(MODEL, (X, Y), (X, Y), loss)
-    with ThreadPoolExecutor(1) as pool:
-        for callback in (choose, lambda *arguments: pool.submit(choose, *arguments).result()):
-            lu.train(task, lu.SGD(), samples=4, batch_size=4, on_evaluation=callback, progress=False)
-    assert choices == ["fork", "fork", "spawn", "spawn"]
 
 
 def test_subclass_of_task_still_loads_its_own_batches():

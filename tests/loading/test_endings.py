@@ -2,13 +2,14 @@
 
 import multiprocessing
 import os
+import resource
 import signal
 import time
 
 import pytest
 import torch
 from forked import Forked
-from loading_cases import FAULT_SAMPLE, SAMPLES, Noisy, list_resources, make_task, read_log, train
+from loading_cases import SAMPLES, Noisy, initialize, list_resources, make_task, read_log, train
 from torch.utils.data import DataLoader
 
 import minilayup as lu
@@ -101,7 +102,9 @@ def train_with_own_handlers(log):
             os.killpg(0, signal.SIGUSR1)
             os.killpg(0, signal.SIGTERM)
 
-    assert lu.train(make_task(log), lu.SGD(), epochs=1, on_evaluation=send_signals, progress=False).samples == SAMPLES
+    options = {"epochs": 1, "evaluate_every": SAMPLES, "on_evaluation": send_signals, "progress": False}
+    result = lu.train(make_task(log, num_workers=1, persistent_workers=True), lu.SGD(), **options)
+    assert (result.samples, result.unscored) == (SAMPLES, "")
 
 
 @pytest.mark.slow
@@ -113,12 +116,25 @@ def test_programs_own_signal_handlers_run_only_in_its_own_process(log):
     assert stdout.splitlines() == [f"{number} in {process.pid}" for number in (signal.SIGUSR1, signal.SIGTERM)]
 
 
-def test_long_wait_for_a_forked_process_names_the_likely_cause(log, monkeypatch):
-    monkeypatch.setattr(processes, "EXIT_TIMEOUT", 0.2)
-    with start.load_in_processes(make_task(log, fault="hang", multiprocessing_context="fork").train, seed=0) as rows:
-        monkeypatch.setattr(processes, "STUCK_SECONDS", 0.0)
-        with pytest.raises(UserWarning, match="multiprocessing_context='spawn'"):
-            rows.batch(torch.tensor([FAULT_SAMPLE]))
+def limit_shared_memory(worker_id):
+    initialize(worker_id)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1024, 1024))  # PyTorch then fails where a full /dev/shm lets it fail.
+
+
+def test_full_shared_memory_is_reported_as_such(log):
+    task = make_task(log, padding=2**13, worker_init_fn=limit_shared_memory)
+    with pytest.raises(RuntimeError, match=r"(?s)</torch_.*shared memory \(/dev/shm\)") as caught:
+        lu.train(task, lu.SGD(), epochs=1, progress=False)
+    assert "same size" not in str(caught.value)
+
+
+def test_full_shared_memory_at_the_start_is_reported_as_such(log, monkeypatch):
+    def fail(size):
+        raise RuntimeError("unable to allocate shared memory(shm) for file </torch_1_2_3>: No space left on device")
+
+    monkeypatch.setattr(torch.UntypedStorage, "_new_shared", fail)
+    with pytest.raises(lu.ArgumentError, match=r"Not enough shared memory.*--shm-size.*num_workers=0"):
+        lu.train(make_task(log), lu.SGD(), epochs=1, progress=False)
 
 
 def train_until_killed(log):
