@@ -116,7 +116,7 @@ def resume(
         progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
         watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
         on_evaluation: Callback ``(point, model)`` that receives each evaluation and a copy of the averaged model, on
-            the calling thread while training is paused. If it returns True, the run stops.
+            the calling thread while training is paused. It may change the datasets. If it returns True, the run stops.
 
     Returns:
         The result of the whole run, including the evaluations and counts from before the checkpoint.

@@ -163,7 +163,7 @@ def train(
         progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
         watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
         on_evaluation: Callback ``(point, model)`` that receives each evaluation and a copy of the averaged model, on
-            the calling thread while training is paused. If it returns True, the run stops.
+            the calling thread while training is paused. It may change the datasets. If it returns True, the run stops.
         resume: Whether to continue from ``save`` if that file exists, so that a restarted job can repeat the same
             call. If the checkpoint is of a finished run, its result is returned without training, with a warning.
             An edited optimizer raises an error. So does an edited schedule or scheduler, unless the limit on samples
