@@ -4,8 +4,8 @@ import os
 import pickle
 import random
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from types import CellType, FunctionType, ModuleType
 from typing import Any
 
@@ -20,10 +20,10 @@ GENERATORS = (torch.Generator, random.Random, np.random.BitGenerator)
 
 
 class Seeder:
-    """A function that seeds random generators, given a tuple of numbers.
+    """A function that seeds the global RNGs and other generators, so that their numbers depend only on its argument.
 
     Args:
-        generators: The generators. Those with equal states stay equal, as for an image and its mask.
+        generators: The other generators. Those with equal states stay equal, as for an image and its mask.
     """
 
     def __init__(self, generators: Sequence[Generator]) -> None:
@@ -31,49 +31,43 @@ class Seeder:
         positions: dict[float, int] = {}
         self._positions = [positions.setdefault(_draw(generator), len(positions)) for generator in generators]
 
-    def __call__(self, key: tuple[int, ...], with_global: bool = False) -> None:
-        """Seed the generators, and ``with_global`` also the global ones of PyTorch, Python and NumPy."""
+    def __call__(self, key: tuple[int, ...]) -> None:
         # The three libraries share an algorithm, so equal seeds would give related numbers.
         sequence = np.random.SeedSequence(key[0], spawn_key=key[1:])
         torch_seed, python_seed, numpy_seed, *seeds = sequence.generate_state(3 + len(self._generators)).tolist()
-        if with_global:
-            torch.default_generator.manual_seed(torch_seed)
-            random.seed(python_seed)
-            np.random.seed(numpy_seed)
+        torch.default_generator.manual_seed(torch_seed)
+        random.seed(python_seed)
+        np.random.seed(numpy_seed)
         for generator, position in zip(self._generators, self._positions):
             _seed(generator, seeds[position])
 
 
-@contextmanager
-def seed_generators(owner: object, key: tuple[int, ...]) -> Iterator[None]:
-    """Seed the generators that an object holds, and restore their states on exit."""
-    generators: list[Any] = find_generators(owner)
+def branch_generators(owner: object, key: tuple[int, ...]) -> Callable[[], None]:
+    """Seed each generator that an object may use from its own state and ``key``. Return a function that undoes this."""
+    generators: list[Any] = add_module_generators(Survey(owner).generators)
     states = [generator.__reduce__()[2] for generator in generators]
-    Seeder(generators)(key)
-    try:
-        yield
-    finally:
+    for generator in generators:
+        _seed(generator, random.Random(f"{_draw(generator)} {key}").getrandbits(63))
+
+    def restore() -> None:
         for generator, state in zip(generators, states):
             generator.__setstate__(state)
 
-
-def find_generators(owner: object) -> list[Generator]:
-    """Return the generators that a pickle of an object would contain, even if other parts cannot be pickled."""
-    return Survey(owner).generators
+    return restore
 
 
-def find_module_generators() -> list[Generator]:
-    """Return the generators that are global variables of the program's modules. A forked process inherits them."""
-    generators = []
+def add_module_generators(generators: list[Generator]) -> list[Generator]:
+    """Return ``generators``, followed by those on the CPU that are global variables of the program's modules."""
+    found = dict.fromkeys(generators)
     for name, module in sorted(sys.modules.copy().items()):
         package = name.partition(".")[0]
         if type(module) is ModuleType and package not in sys.stdlib_module_names and package not in ("torch", "numpy"):
-            for value in vars(module).values():
+            for value in vars(module).copy().values():
                 if issubclass(type(value), (np.random.Generator, np.random.RandomState)):
-                    generators.append(value._bit_generator)
-                elif issubclass(type(value), GENERATORS):
-                    generators.append(value)
-    return generators
+                    found[value._bit_generator] = None
+                elif _has_state(value) and (not isinstance(value, torch.Generator) or value.device.type == "cpu"):
+                    found[value] = None
+    return list(found)
 
 
 class Survey(CodePickler):
@@ -87,7 +81,7 @@ class Survey(CodePickler):
 
     def reducer_override(self, obj: Any) -> Any:
         is_data = isinstance(obj, torch.Tensor) or (isinstance(obj, np.ndarray) and not obj.dtype.hasobject)
-        if isinstance(obj, GENERATORS) and not isinstance(obj, random.SystemRandom):
+        if _has_state(obj):
             self.generators.append(obj)
         elif not is_data:  # An array may map a file that exceeds the memory.
             with suppress(Exception):  # It is an open file, a lock or a connection, for example.
@@ -97,6 +91,11 @@ class Survey(CodePickler):
                 if not isinstance(reduction, str):  # That is the name of a global variable.
                     return reduction
         return tuple, ()
+
+
+def _has_state(obj: object) -> bool:
+    """Return whether an object is a generator that can be seeded. A lazy proxy is not asked for its class."""
+    return issubclass(type(obj), GENERATORS) and not isinstance(obj, random.SystemRandom)
 
 
 def _draw(generator: Generator) -> float:

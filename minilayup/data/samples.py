@@ -5,7 +5,7 @@ replayed. The built-in datasets are in `minilayup.data.datasets`.
 """
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
@@ -113,8 +113,7 @@ class Rows:
             self._worker_options = None  # Selecting from tensors is faster than any other process.
         if self._count == 0:
             raise ArgumentError("The dataset is empty. Pass at least one sample.")
-        # The source may be only a subset of it.
-        self._dataset_length = len(self._dataset) if self.is_dataset else self._count  # type: ignore[arg-type]
+        self._is_whole = isinstance(self._dataset, Sized) and len(self._dataset) == self._count  # Not a subset.
 
     def __len__(self) -> int:
         return self._count
@@ -218,10 +217,10 @@ class Rows:
             ArgumentError: If the number of samples has changed.
         """
         source = self.source if self.is_dataset else _get_tensors(self._dataset)
-        length = len(self._dataset) if self.is_dataset else count_samples(source)
-        if length != self._dataset_length:
+        length = len(self._dataset if self._is_whole else source) if self.is_dataset else count_samples(source)
+        if length != self._count:
             raise ArgumentError(
-                f"A dataset's length has changed from {self._dataset_length:,} to {length:,}, but a task's samples are "
+                f"A dataset's length has changed from {self._count:,} to {length:,}, but a task's samples are "
                 "fixed. To continue with other samples, create a new Task from the trained model."
             )
         self.source = source

@@ -18,7 +18,10 @@ from torch.nn.utils.parametrize import _inject_new_class, _inject_property, is_p
 
 
 class FunctionPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """A cloudpickle pickler that also copies functions with undefined names in annotations, or unused lazy imports."""
+    """A cloudpickle pickler that also copies functions with undefined names in annotations, or unused lazy imports.
+
+    The copy of a class keeps its ``__slots__``, so that its instances can be sent back to the original.
+    """
 
     def reducer_override(self, obj: Any) -> Any:
         try:
@@ -26,6 +29,11 @@ class FunctionPickler(cloudpickle.Pickler):  # type: ignore[misc]
         except NameError:  # cloudpickle has evaluated a function's annotations.
             obj.__annotations__ = get_annotations(obj, format=Format.STRING)
             reduction = super().reducer_override(obj)
+        if isinstance(obj, type) and vars(obj).get("__slots__") and reduction is not NotImplemented:
+            make, arguments, *_ = reduction
+            if make is cloudpickle.cloudpickle._make_skeleton_class:
+                _, _, _, namespace, *_ = arguments
+                namespace["__slots__"] = vars(obj)["__slots__"]
         if not isinstance(obj, FunctionType) or reduction is NotImplemented:
             return reduction
 
@@ -119,6 +127,8 @@ def _finish_import(function: FunctionType, name: str) -> None:
 def is_script_importable() -> bool:
     """Return whether another process can import ``__main__``. It cannot import a notebook or a package's main file."""
     main = sys.modules["__main__"]
+    if not hasattr(main, "__spec__"):  # multiprocessing needs it, and IPython's %run deletes it to repeat a script.
+        return False
     name = getattr(main.__spec__, "name", "")
     return os.path.isfile(getattr(main, "__file__", "")) and name.rpartition(".")[2] != "__main__"
 

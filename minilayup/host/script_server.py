@@ -2,6 +2,7 @@
 
 Python has only one fork server. The process engine needs it without the script, whose top level may initialize CUDA.
 Loading processes therefore come from a second one. Its children inherit the script's top level instead of repeating it.
+Python does not preload a script that was started with ``-m``, which each child then imports.
 """
 
 import os

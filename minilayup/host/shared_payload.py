@@ -8,6 +8,7 @@ Sharing a storage individually moves it into shared memory. A model's weights ar
 reads them, because they may be copy-on-write. Weights that are already in shared memory are not copied.
 """
 
+import hashlib
 import io
 import os
 import pickle
@@ -16,6 +17,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from multiprocessing.reduction import ForkingPickler
 from multiprocessing.util import Finalize
+from types import SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
 lazy from _posixshmem import shm_unlink  # type: ignore[import-not-found]  # Available only on Linux and macOS.
@@ -99,9 +101,8 @@ class SharedPayload:
 
         storages = pickler.storages
         copied = () if move_weights else pickler.weights
-        shareable = [key for key in storages if key not in copied or storages[key].is_shared()]
-        shareable.sort(key=lambda key: storages[key].nbytes(), reverse=True)
-        self._separate = {key: storages[key] for key in shareable[:MAX_SEPARATE_STORAGES]}
+        shareable = {key: storage for key, storage in storages.items() if key not in copied or storage.is_shared()}
+        self._separate = _choose_separate(shareable)
 
         self._spans: dict[int, slice] = {}
         offset = 0
@@ -135,6 +136,30 @@ class SharedPayload:
         storage = torch.frombuffer(buffer, dtype=torch.uint8).untyped_storage()
         _PACKED[storage] = key
         return storage
+
+
+def _choose_separate(storages: dict[int, UntypedStorage]) -> dict[int, UntypedStorage]:
+    """Return the storages to share individually: those that are shared already, and then the largest ones."""
+
+    def rank(key: int) -> tuple[int, int]:
+        size = storages[key].nbytes()
+        return (0, size) if storages[key].is_shared() else (1, -size)  # A small one may be a counter that changes.
+
+    return {key: storages[key] for key in sorted(storages, key=rank)[:MAX_SEPARATE_STORAGES]}
+
+
+def hash_payload(obj: Any) -> bytes:
+    """Return a hash of all that a `SharedPayload` of an object would copy, without allocating shared memory."""
+    digest = hashlib.sha256()
+    pickler = PayloadPickler(SimpleNamespace(write=digest.update))  # type: ignore[arg-type]
+    pickler.dump(obj)
+    separate = _choose_separate(pickler.storages)
+    for key, storage in pickler.storages.items():
+        if key in separate and storage.is_shared():
+            digest.update(repr(identify_shared_memory(storage)).encode())
+        else:
+            digest.update(_as_bytes(storage).numpy().data)
+    return digest.digest()
 
 
 def _as_bytes(storage: UntypedStorage) -> Tensor:

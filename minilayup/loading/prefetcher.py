@@ -51,7 +51,7 @@ class Prefetcher:
     def request(self, request: Request, is_forwarded: bool = False) -> Callable[..., Any]:
         """Call `LoadingProcesses.submit`, and return the `LoadingProcesses.get` for its answer."""
         with self._lock:
-            self._restart_if_expired()
+            self.restart_if_expired()
             return partial(self.processes.get, self.processes.submit(request, is_forwarded))
 
     def expire(self) -> None:
@@ -64,15 +64,11 @@ class Prefetcher:
         self._samplers = samplers
         self._workers = workers
 
-    def load_first(self, batches: Iterable[tuple[int, int]] = ()) -> None:
-        """Wait for one batch from each process. Before training has begun, pass the first ones as (shard, position)."""
-        count = self.processes.options.num_workers
-        with self._lock:
-            self._restart_if_expired()
-            if not self._next and not self._pending:
-                self._pending = {key: self._submit(*key) for key in islice(batches, count)}
-            for future in islice(self._pending.values(), count):
-                self.processes.wait(future, timeout=self._timeout)
+    def load_first(self, batches: Iterable[tuple[int, int]]) -> None:
+        """Have each process load one of these batches, given as (shard, position), unless training has begun."""
+        self.restart_if_expired()
+        if not self._next and not self._pending:
+            self._load(list(islice(batches, self.processes.options.num_workers)))
 
     def take(self, shard: int, position: int, stride: int, check: Callable[[], None]) -> Any:
         """Return a training batch, and start to load those that follow it.
@@ -87,7 +83,7 @@ class Prefetcher:
         depth = self._depth if is_shared else math.ceil(self._depth / self._workers)
         sequence = (shard, stride, position % stride)
         with self._lock:
-            self._restart_if_expired()
+            self.restart_if_expired()
             processes = self.processes
             future = self._pending.pop((shard, position), None) or self._submit(shard, position)
             # Concurrent threads arrive out of order, so a later position may have been taken already.
@@ -104,14 +100,23 @@ class Prefetcher:
             self.processes.discard(self._pending.values())
         self._pending.clear()
 
-    def _restart_if_expired(self) -> None:
-        if self._is_expired:
-            self.processes.wait_until_idle()  # A training thread may have been waiting since before the pause.
-            upcoming = sorted(self._pending, key=itemgetter(1))
-            self.close()
-            self.processes = self._start()
-            self._pending = {key: self._submit(*key) for key in upcoming}
-            self._is_expired = False
+    def restart_if_expired(self) -> None:
+        """Restart the processes after `expire`, and wait until as many batches are ready as before."""
+        with self._lock:
+            if self._is_expired:
+                upcoming = sorted(self._pending, key=itemgetter(1))
+                ready = sum(future.done() for future in self._pending.values())
+                self.processes.wait_until_idle()  # A training thread may have been waiting since before the pause.
+                self.close()
+                self.processes = self._start()
+                self._is_expired = False
+                self._load(upcoming[:ready])
+                self._pending |= {key: self._submit(*key) for key in upcoming[ready:]}
+
+    def _load(self, batches: list[tuple[int, int]]) -> None:
+        self._pending = {key: self._submit(*key) for key in batches}
+        for future in self._pending.values():
+            self.processes.wait(future, timeout=self._timeout)
 
     def _submit(self, shard: int, position: int) -> Future[Any]:
         sampler = self._samplers[shard]

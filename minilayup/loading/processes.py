@@ -106,10 +106,10 @@ class LoadingProcesses:
         self._queues[number % len(self._queues)].put((number, request))
         return future
 
-    def ask_each(self, request: Request) -> list[Any]:
+    def ask_each(self, request: Request, timeout: float = 0.0) -> list[Any]:
         """Return the answers of all processes to one request."""
         futures = [self.submit(request) for _ in self._queues]
-        return [self.get(future) for future in futures]
+        return [self.get(future, timeout=timeout) for future in futures]
 
     def wait_until_idle(self) -> None:
         """Wait until all requests are answered."""
@@ -121,7 +121,8 @@ class LoadingProcesses:
         encoded, self._encoded = self._encoded, set()
         if torch.multiprocessing.get_sharing_strategy() == "file_system":  # Its memory outlasts the processes.
             for future in filter(Future.done, encoded.intersection(futures)):
-                decode(future.result(), self.classes.look_up)
+                if isinstance(message := future.result(), bytes):  # The receiver decodes those that arrive from now on.
+                    decode(message, self.classes.look_up)
 
     def get(self, future: Future[Any], check: Callable[[], object] = bool, timeout: float = 0.0) -> Any:
         """`wait` for the answer to a request and return it, or raise the dataset's exception."""

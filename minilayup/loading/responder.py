@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset, get_worker_info
 
-from ..data.generators import Generator, Seeder, find_module_generators
+from ..data.generators import Generator, Seeder, add_module_generators
 from ..data.samples import Reader, Rows
 from ..host.children import exit_with_parent
 from ..host.spawning import is_shared_memory_error
@@ -80,11 +80,11 @@ class Responder(IterableDataset[tuple[int, bytes]]):
         rows, classes, generators = self.contents
         rows = copy.copy(rows)  # The copy has a new lock, which no thread held during a fork.
         keys = {id(cls): key for key, cls in classes.items()}
-        seed = Seeder(list(dict.fromkeys([*generators, *find_module_generators()])))
+        seed = Seeder(add_module_generators(generators))
         for number, request in requests:
             try:
                 if request.seed_key is not None:
-                    seed(request.seed_key, with_global=True)
+                    seed(request.seed_key)
                 answer = encode(request.function(rows, request.indices), keys)
             except Exception as error:
                 if is_shared_memory_error(error):

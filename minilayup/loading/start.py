@@ -99,7 +99,7 @@ def _start(rows: Rows, classes: Classes, options: WorkerOptions, *arguments: Any
             error = DataError(f"The DataLoader's processes could not start ({traceback.splitlines()[-1]}). {hint}")
             error.add_note(f"In a loading process:\n{traceback}")
             raise error
-        processes.ask_each(Request(initialize, []))
+        processes.ask_each(Request(initialize, []), options.timeout)
         on_error.pop_all()
     return processes
 

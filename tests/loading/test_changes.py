@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from loading_cases import SAMPLES, list_resources, make_task, read_log
-from torch.utils.data import DataLoader, Dataset, TensorDataset, get_worker_info
+from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, TensorDataset, get_worker_info
 
 import minilayup as lu
 from minilayup.errors import DataError
@@ -42,6 +42,22 @@ def shift_labels(dataset):
     dataset.labels += 1
 
 
+class Listed(Labeled):
+    """A dataset with more tensors than processes can share one by one."""
+
+    def __init__(self):
+        self.parts = [[label.clone(), torch.zeros(9), torch.zeros(9), torch.zeros(9)] for label in Y]
+        self.shift = torch.zeros(1).share_memory_()
+
+    def __getitem__(self, index):
+        return X[index], self.parts[index][0] + self.shift
+
+
+def shift_each_label(dataset):
+    for label, *_ in dataset.parts:
+        label += 1
+
+
 def replace_tensors(dataset):
     dataset.tensors = dataset.tensors[0], dataset.tensors[1] + 1
 
@@ -66,7 +82,7 @@ def train(loader, change, engine="threads", method=None, **options):
     return lu.train(task, method or lu.SGD(), on_evaluation=lambda *_: change(loader.dataset), **options)
 
 
-@pytest.mark.ci_cases("*-virtual", "*-threads", "no workers-*", "tensors-*")
+@pytest.mark.ci_cases("*-virtual", "*-threads", "no workers-*", "tensors-*", "listed-*")
 @pytest.mark.sampled
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize(
@@ -75,6 +91,7 @@ def train(loader, change, engine="threads", method=None, **options):
         pytest.param(Labeled, shift_labels, {"num_workers": 2}, id="workers"),
         pytest.param(Labeled, shift_labels, {}, id="no workers"),
         pytest.param(lambda: TensorDataset(X, Y), replace_tensors, {}, id="tensors"),
+        pytest.param(Listed, shift_each_label, {}, id="listed"),
     ],
 )
 def test_changes_take_effect_as_in_a_plain_loop(make_dataset, change, options, engine):
@@ -161,6 +178,42 @@ def test_each_start_gives_its_processes_new_seeds(tmp_path):
         train(loader, id, epochs=epochs, save=tmp_path / "run.pt", resume=True)
     seeds = [path.read_text() for path in tmp_path.glob("*.seed")]
     assert len(set(seeds)) == len(seeds) > 4
+
+
+def test_shared_counter_stays_shared_among_many_tensors():
+    loader = DataLoader(Listed(), 4, num_workers=1, persistent_workers=True)
+    with start.load_in_processes(lu.data.Rows(loader), seed=0) as rows:
+        loader.dataset.shift += 1
+        assert rows.batch(torch.arange(1))[1] == Y[0] + 1
+
+
+class Caching(Labeled):
+    def __init__(self):
+        super().__init__()
+        self.seen = set()
+
+    def __getitem__(self, index):
+        is_cached = index in self.seen
+        self.seen.add(index)
+        return X[index], Y[index] + is_cached
+
+
+@pytest.mark.slow
+def test_worker_processes_keep_their_copy_of_an_unchanged_dataset():
+    def train_with(callback):
+        task = lu.Task(MODEL, DataLoader(Caching(), 4), (X, Y), loss)
+        options = {"epochs": 2, "evaluate_every": len(X), "on_evaluation": callback, "progress": False}
+        return lu.train(task, lu.SGD(), engine="processes", **options).model.bias
+
+    assert torch.equal(train_with(slice), train_with(None))
+
+
+def test_sampler_needs_no_length_of_the_dataset():
+    class Endless(Dataset):
+        def __getitem__(self, index):
+            return X[index], Y[index]
+
+    assert train(DataLoader(Endless(), 4, sampler=SubsetRandomSampler(range(48))), id).samples == 96
 
 
 @pytest.mark.parametrize("num_workers", [0, 1])

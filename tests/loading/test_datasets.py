@@ -7,6 +7,7 @@ import random
 import socket
 import sys
 import threading
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -282,6 +283,15 @@ def test_batches_arrive_intact():
         assert reused.unique().tolist() == [index]
         assert (part.tolist(), part.untyped_storage().nbytes()) == ([index, index + 1], 8)
         assert (tagged.item(), tagged.source) == (-1j, "camera")
+
+
+def test_batch_may_have_a_local_class_with_slots():
+    @dataclass(slots=True)
+    class Batch:
+        indices: list
+
+    with load_in_processes(lu.data.Rows(DataLoader(range(4), num_workers=1, collate_fn=Batch)), seed=0) as rows:
+        assert rows.batch(torch.arange(2)) == Batch([0, 1])
 
 
 def test_subclass_of_task_still_loads_its_own_batches():

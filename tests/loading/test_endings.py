@@ -196,7 +196,7 @@ def test_result_holds_no_batch_in_shared_memory(engine, method, log):
     during = set()
     before = list_mappings()
     options = {"epochs": 1, "engine": engine, "on_evaluation": lambda *_: during.update(list_mappings())}
-    result = lu.train(make_task(log, padding=2**13), method, progress=False, **options)
+    result = lu.train(make_task(log, padding=2**13, persistent_workers=True), method, progress=False, **options)
     assert list_mappings() <= before < before | during
     assert result.samples == SAMPLES
 

@@ -14,15 +14,15 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 import minilayup as lu
-from minilayup.data.generators import find_generators
+from minilayup.data.generators import Survey
 from tests.loading.test_guarantees import on
 
 
 class Simulated(Dataset):
-    def __init__(self):
-        self.numpy = np.random.default_rng(0)
-        self.python = random.Random(0)
-        self.torch = torch.Generator().manual_seed(0)
+    def __init__(self, seed=0):
+        self.numpy = np.random.default_rng(seed)
+        self.python = random.Random(seed)
+        self.torch = torch.Generator().manual_seed(seed)
 
     def __len__(self):
         return 16
@@ -30,6 +30,14 @@ class Simulated(Dataset):
     def __getitem__(self, index):
         draws = [self.numpy.random(), self.python.random(), torch.rand((), generator=self.torch, dtype=torch.float64)]
         return torch.tensor(draws, dtype=torch.float64)
+
+
+RNG = np.random.default_rng(0)
+
+
+class FromModule(Simulated):
+    def __getitem__(self, index):
+        return torch.from_numpy(RNG.random(3))
 
 
 def record(log, model, batch):
@@ -70,8 +78,23 @@ def test_numbers_differ_between_workers_and_after_checkpoints(engine, tmp_path):
 
 @pytest.mark.slow
 def test_numbers_differ_after_worker_processes_get_the_dataset_again(tmp_path):
-    train("processes", tmp_path / "log", {"epochs": 2, "on_evaluation": slice})
+    dataset = Simulated()
+    options = {"epochs": 2, "on_evaluation": lambda point, model: setattr(dataset, "samples", point.samples)}
+    train("processes", tmp_path / "log", options, dataset)
     assert count_distinct(tmp_path / "log") == 3 * 32
+
+
+@pytest.mark.slow
+def test_numbers_of_a_global_variable_differ_between_worker_processes(tmp_path):
+    train("processes", tmp_path / "log", {"epochs": 2, "save": tmp_path / "run.pt", "save_every": 16}, FromModule())
+    assert count_distinct(tmp_path / "log") == 3 * 32
+
+
+@pytest.mark.slow
+def test_datasets_own_seed_still_decides_the_numbers(tmp_path):
+    for seed in (0, 1, 1):
+        train("processes", tmp_path / "log", {"epochs": 1}, Simulated(seed))
+    assert count_distinct(tmp_path / "log") == 2 * 3 * 16
 
 
 def test_resumed_run_restores_the_generators(tmp_path):
@@ -86,4 +109,4 @@ def test_generators_are_found_behind_what_cannot_be_pickled(tmp_path):
     first, second = random.Random(), np.random.default_rng()
     with open(tmp_path / "data", "w") as file:
         parts = [file, threading.Lock(), iter(word for word in "ab"), random.SystemRandom(), np, len]
-        assert find_generators([*parts, {"key": first}, lambda: second]) == [first, second.bit_generator]
+        assert Survey([*parts, {"key": first}, lambda: second]).generators == [first, second.bit_generator]

@@ -138,6 +138,8 @@ def train(engine, method, task_options, is_isolated=False, **options):
     """Train on an engine, and return one report per rank. With ``is_isolated``, the run gets its own process group."""
     arguments = engine, method, task_options, {"epochs": 1, **options}
     if engine == "torchrun":
+        if not is_isolated:  # Each rank would spend seconds on starting a fork server.
+            task_options.setdefault("multiprocessing_context", "fork")
         return outcome(2, *arguments, script=__name__)
     if not is_isolated:
         return [train_here(*arguments)]

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from random import Random
 
-from ...data.generators import seed_generators
+from ...data.generators import branch_generators
 from ...loading.prefetcher import Prefetcher
 from ...loading.start import load_in_processes
 from ...runtime.gpu.streams import is_gpu
@@ -48,7 +48,7 @@ def start_loading(plan: Plan, engine: str, is_saved: bool, resumed_at: int) -> I
             samplers = task.streams(workers, plan.batch_size, plan.seed, plan.shuffle)
             prefetcher.follow(samplers, 1 if is_rank else workers, is_forwarded=has_processes)
         elif task.train.is_dataset and (is_rank or resumed_at):  # Another rank or run has had the same generators.
-            cleanup.enter_context(seed_generators(task.train, key))
+            cleanup.callback(branch_generators(task.train, key))
         yield replace(plan, task=task)
 
 

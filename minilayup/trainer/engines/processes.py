@@ -6,9 +6,9 @@ continue without it.
 """
 
 import gc
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from torch import nn
 from ...data.samples import Rows
 from ...errors import ArgumentError, WorkerLost, choose, number
 from ...gossip import Cumulative
-from ...host.shared_payload import SharedPayload, allocate_blocks
+from ...host.shared_payload import SharedPayload, allocate_blocks, hash_payload
 from ...host.spawning import (
     check_sendable,
     check_system,
@@ -124,9 +124,10 @@ def run_in_processes(engine: Processes, segment: Segment) -> Evaluator:
             run.clock.ended = segment.seconds
             return evaluator
 
-        if not isinstance(plan.task.train._prefetcher, Prefetcher) or _may_read_dataset(plan):
+        has_copies = plan.task.train._prefetcher is None or _may_read_dataset(plan)
+        if plan.on_evaluation is not None and has_copies:
             cleanup.callback(setattr, segment, "update_workers", segment.update_workers)
-            segment.update_workers = partial(_send_dataset, pool, plan, imports_main)
+            segment.update_workers = _make_updater(pool, plan, imports_main)
         pool.start_training(segment.seconds)
         while pool.active:
             pool.poll()
@@ -199,11 +200,23 @@ def _may_read_dataset(plan: Plan) -> bool:
     return type(plan.task) is not Task or not is_builtin(plan.method)
 
 
-def _send_dataset(pool: WorkerPool, plan: Plan, imports_main: bool) -> None:
-    """Replace the workers' copies of the training set, which ``on_evaluation`` may have changed."""
-    with hide_main_module(not imports_main), explain_shared_memory_errors(ALTERNATIVE):
-        payload = SharedPayload(_make_worker_rows(plan))
-    pool.send_dataset(payload)
+def _make_updater(pool: WorkerPool, plan: Plan, imports_main: bool) -> Callable[[], None]:
+    """Return a function that replaces the workers' copies of the training set, if it would send something else."""
+    with hide_main_module(not imports_main):
+        sent = hash_payload(_make_worker_rows(plan))
+    last: SharedPayload | None = None  # It keeps the GPU tensors, whose IDs are in the hash, from being freed.
+
+    def update_workers() -> None:
+        nonlocal sent, last
+        rows = _make_worker_rows(plan)
+        payload = None
+        with hide_main_module(not imports_main), explain_shared_memory_errors(ALTERNATIVE):
+            if hash_payload(rows) != sent:  # Sending is slow, and would discard the samples that a copy has cached.
+                payload = last = SharedPayload(rows)
+                sent = hash_payload(rows)  # Tensors have moved into shared memory.
+        pool.send_dataset(payload)
+
+    return update_workers
 
 
 def _assemble(plan: Plan, memory: SharedMemory | None = None, until: int | None = None) -> Assembly:

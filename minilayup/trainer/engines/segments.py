@@ -159,7 +159,7 @@ class Segment:
             rows._refresh()
         if isinstance(prefetcher := run.task.train._prefetcher, Prefetcher) and not run.budget.closed:
             try:
-                prefetcher.load_first()
+                prefetcher.restart_if_expired()
             except DataError:
                 if not self.stopped:  # A signal to the process group kills the processes that have no handler yet.
                     raise

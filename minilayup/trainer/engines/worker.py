@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
 from torch.distributed import FileStore, Store  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 
-from ...data.generators import Seeder, find_generators
+from ...data.generators import branch_generators
 from ...data.samples import Rows
 from ...host.children import exit_with_parent
 from ...host.packing import pack, unpack
@@ -46,6 +46,9 @@ from ..config.plan import Plan
 from .assembly import Assembly, get_worker_programs
 
 COLLECTIVE_TIMEOUT = timedelta(days=1)  # A collective waits during evaluations. The parent detects hung workers.
+
+# The parent asks a paused worker for the model's state, to copy its data to the GPU again, or to use other data.
+type Question = Literal["state", "refresh"] | SharedPayload
 
 
 @dataclass(frozen=True)
@@ -254,15 +257,16 @@ def _serve(get_run: Callable[[], Any], rank: int, pipe: Connection) -> None:
             pipe.send(_answer(get_run(), rank, pipe.recv()))
 
 
-def _answer(run: Run, rank: int, dataset: SharedPayload | None) -> bytes | Failed | None:
-    """Return the model's state or, given a ``dataset``, replace the training set."""
+def _answer(run: Run, rank: int, request: Question) -> bytes | Failed | None:
     select_device(run.device(rank))
-    if dataset is None:
+    if request == "state":
         return pack(run.model_states.save(is_update=True))
     try:
-        rows, received = run.task.train, dataset.open()
-        _seed_dataset(run, rank, received)
-        rows.source, rows._dataset, rows.collate_fn = received.source, received._dataset, received.collate_fn
+        rows = run.task.train
+        if isinstance(request, SharedPayload):
+            received = request.open()
+            _seed_dataset(run, rank, received)
+            rows.source, rows._dataset, rows.collate_fn = received.source, received._dataset, received.collate_fn
         rows._refresh()
         synchronize(run.devices)
     except Exception as error:
@@ -273,7 +277,7 @@ def _answer(run: Run, rank: int, dataset: SharedPayload | None) -> bytes | Faile
 def _seed_dataset(run: Run, rank: int, rows: Rows) -> None:
     """Give the generators of a new copy of the training set numbers that no other copy has drawn."""
     if rows.is_dataset:
-        Seeder(find_generators(rows))((run.seed, rank, run.samples))
+        branch_generators(rows, (run.seed, rank, run.samples))
 
 
 def join_process_group(

@@ -152,18 +152,18 @@ class WorkerPool:
         """Get the model state of the lowest surviving worker for an evaluation, unless it has sent its final one."""
         run = self._run
         while (rank := next((r for r, is_lost in enumerate(run.is_lost) if not is_lost), None)) in self.active:
-            if (state := self._ask(rank, None)) is not None:
+            if (state := self._ask(rank, "state")) is not None:
                 run.model_states.load(unpack(state), is_update=rank == self._state_source)
                 self._state_source = rank
                 return
 
-    def send_dataset(self, payload: SharedPayload) -> None:
-        """Replace the training set of each worker of a paused run."""
+    def send_dataset(self, payload: SharedPayload | None) -> None:
+        """Replace the training set of each worker of a paused run. None only refreshes its copies on GPUs."""
         for rank in sorted(self.active):
-            if rank in self.active and isinstance(failure := self._ask(rank, payload), worker.Failed):
+            if rank in self.active and isinstance(failure := self._ask(rank, payload or "refresh"), worker.Failed):
                 self._on_failed(rank, failure)
 
-    def _ask(self, rank: int, request: SharedPayload | None) -> Any:
+    def _ask(self, rank: int, request: worker.Question) -> Any:
         """Return a paused worker's answer on its state pipe, or None if it finishes or is lost first."""
         pipe = self._state_pipes[rank]
         deadline = time.perf_counter() + self._patience
