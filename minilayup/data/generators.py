@@ -86,10 +86,10 @@ class Survey(CodePickler):
         elif not is_data:  # An array may map a file that exceeds the memory.
             with suppress(Exception):  # It is an open file, a lock or a connection, for example.
                 reduction = super().reducer_override(obj)
-                if reduction is NotImplemented and not isinstance(obj, (type, FunctionType, CellType)):
-                    reduction = obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-                if not isinstance(reduction, str):  # That is the name of a global variable.
+                if reduction is not NotImplemented or isinstance(obj, (type, FunctionType, CellType)):
                     return reduction
+                if isinstance(reduction := obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL), tuple):  # Not a global's name.
+                    return tuple, *reduction[1:]  # Pickle would reject the constructor of a proxy.
         return tuple, ()
 
 

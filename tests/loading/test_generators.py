@@ -5,6 +5,7 @@ import random
 import threading
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -108,5 +109,5 @@ def test_resumed_run_restores_the_generators(tmp_path):
 def test_generators_are_found_behind_what_cannot_be_pickled(tmp_path):
     first, second = random.Random(), np.random.default_rng()
     with open(tmp_path / "data", "w") as file:
-        parts = [file, threading.Lock(), iter(word for word in "ab"), random.SystemRandom(), np, len]
+        parts = [file, threading.Lock(), iter(word for word in "ab"), random.SystemRandom(), np, len, Mock(spec=Path)]
         assert Survey([*parts, {"key": first}, lambda: second]).generators == [first, second.bit_generator]
