@@ -235,9 +235,10 @@ def test_variable_length_samples_train_with_a_collate_fn():
     def model():
         return nn.Sequential(nn.Embedding(7, 8), nn.Linear(8, 7))
 
-    for data in (sentences, list(enumerate(sentences))):
-        with pytest.raises(RuntimeError, match="each tensor to be equal size"):
-            train(make_task(model, data, token_loss))
+    with pytest.raises(ArgumentError, match=r"Task\(collate_fn="):
+        make_task(model, sentences, token_loss)
+    with pytest.raises(RuntimeError, match="each tensor to be equal size"):
+        train(make_task(model, list(enumerate(sentences)), token_loss))
     result = train(make_task(model, sentences, token_loss, collate_fn=pad))
     assert result.score < result.points[0].score
     loader = torch.utils.data.DataLoader(sentences, 10, collate_fn=pad)
