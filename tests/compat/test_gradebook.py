@@ -67,7 +67,13 @@ def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson
     assert [points for _, points in course.points()] == totals
 
 
-@pytest.mark.parametrize(("release", "lesson", "totals"), [("2b3db846", "04", ["3", "1", "0"])])
+@pytest.mark.parametrize(
+    ("release", "lesson", "totals"),
+    [
+        ("2b3db846", "04", ["3", "1", "0"]),
+        ("d3cc9300", "04", ["3", "1", "0"]),
+    ],
+)
 def test_grade_book_of_format_3_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):
     monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
     shutil.copytree(GRADEBOOKS / release, tmp_path, dirs_exist_ok=True)
