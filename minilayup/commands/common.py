@@ -135,6 +135,14 @@ def parse_devices(text: str, replicas: int | None = None) -> list[str]:
     return available[:replicas]
 
 
+def parse_interval(text: str | None) -> int | str | None:
+    """Parse an option that is a number of samples or a word, such as "epoch". The library checks the value."""
+    try:
+        return None if text is None else int(text)
+    except ValueError:
+        return text
+
+
 def has_one_thread(name: str) -> bool:
     """Return whether the method with this CLI name is single-threaded and therefore takes no ``--workers``."""
     method_class = BY_NAME[choose("method", name, BY_NAME)]

@@ -26,6 +26,7 @@ from .common import (
     make_method,
     output_folder,
     parse_devices,
+    parse_interval,
     plain_errors,
 )
 lazy from ..runtime.network.rendezvous import Ranks
@@ -38,7 +39,9 @@ MODEL_HELP = (
     "(default) or small-gpt."
 )
 
-SaveEvery = Annotated[int | None, typer.Option(help="Training samples between checkpoints.")]
+SaveEvery = Annotated[
+    str | None, typer.Option(metavar="SAMPLES|epoch", help="Training samples between checkpoints, or epoch.")
+]
 Out = Annotated[Path | None, typer.Option(help="Folder to write result.json and trace.json (a Perfetto timeline) to.")]
 
 
@@ -119,7 +122,7 @@ def train(
             devices=parse_devices(device, training_method.max_devices),
             seed=seed,
             save=save,
-            save_every=save_every,
+            save_every=parse_interval(save_every),
             resume=resume,
         )
         report_result(result, folder)
@@ -156,7 +159,7 @@ def resume(
             devices=devices,
             cuda_graphs=cuda_graphs,
             save=save or path,
-            save_every=save_every,
+            save_every=parse_interval(save_every),
         )
         report_result(result, folder)
 

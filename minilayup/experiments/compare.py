@@ -2,7 +2,7 @@
 
 import inspect
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -10,7 +10,7 @@ from statistics import fmean
 from typing import Any
 
 from ..display.progress import progress_bar
-from ..errors import ArgumentError, number, positive_int, warn, with_defaults
+from ..errors import ArgumentError, check_type, number, positive_int, warn, with_defaults
 from ..rules import Rule, Schedule
 from ..runtime.comm.links import Links
 from ..runtime.method import Method
@@ -47,6 +47,8 @@ from .tuning import Search, run_searches, score_curve
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
 TUNING_SEEDS = (100, 101)  # Disjoint from the seeds that a comparison uses by default.
 
+Rates = Sequence[float] | Mapping[str, Sequence[float]]
+
 
 def choose_defaults(task: object = None, methods: Any = (), *_: Any, **options: Any) -> dict[str, Any]:
     """Return the defaults of `compare` that depend on its task and methods."""
@@ -72,7 +74,7 @@ def compare(
     target: float | None = None,
     batch_size: int = 64,
     rule: Rule | Mapping[str, Rule] | None = None,
-    rates: Sequence[float] | None = None,
+    rates: Rates | None = None,
     configurations: int | None = None,
     tuning_seeds: Sequence[int] = TUNING_SEEDS,
     schedule: Schedule | None = None,
@@ -81,7 +83,7 @@ def compare(
     slow: Slow | None = None,
     link: Links | None = None,
     trace: bool = True,
-    evaluate_every: int | None = None,
+    evaluate_every: int | str | None = None,
     cache: str | Path | None = None,
     progress: bool = True,
     title: str | None = None,
@@ -99,8 +101,9 @@ def compare(
         target: Test score for the time-to-target columns. Reaching it does not stop a run.
         batch_size: Samples per batch on each worker. A training `DataLoader` replaces the default with its own.
         rule: One optimizer for all methods, or ``{name: optimizer}``.
-        rates: Learning rates to try for each method, for the best mean test score over all evaluations. Defaults to
-            `RATES`, or to no tuning if ``rule``, ``optimizer`` or ``lr`` is passed.
+        rates: Learning rates to try for each method, for the best mean test score over all evaluations, or
+            ``{name: rates}``. The default, also for a method that is not named, is `RATES`, or no tuning if ``rule``,
+            ``optimizer`` or ``lr`` is passed.
         configurations: Number of configurations to try for each method, instead of ``rates``. This tunes momentum and
             the method's own main parameters too, for the time to ``target``. See `minilayup.experiments.tuning`.
         tuning_seeds: Seeds of the tuning runs.
@@ -112,7 +115,7 @@ def compare(
             Or a `MovingStraggler`.
         link: Simulated latency, bandwidth and message loss, as one `Link` or as ``{worker: Link}``.
         trace: Whether to record events and staleness.
-        evaluate_every: Samples between evaluations. By default, a ``target`` adds early evaluations, as in
+        evaluate_every: Samples between evaluations, or "epoch". By default, a ``target`` adds early evaluations, as in
             `minilayup.train`.
         cache: Folder for finished runs. Cached runs are not repeated, so an interrupted comparison resumes, and runs
             on the virtual clock execute in parallel, unless a `DataLoader` has ``num_workers``. See
@@ -162,7 +165,7 @@ class Experiment:
         *,
         seeds: int | Sequence[int],
         target: float | None,
-        rates: Sequence[float] | None,
+        rates: Rates | None,
         configurations: int | None,
         tuning_seeds: Sequence[int],
         cache: str | Path | None,
@@ -177,8 +180,8 @@ class Experiment:
         self.methods = name_methods(methods)
         self.seeds = check_seeds(seeds)
         self.configurations = _resolve_configurations(configurations, rates, options)
-        self.rates = () if self.configurations else _resolve_rates(rates, options)
-        self.tuning_seeds = check_seeds(tuning_seeds) if self.rates or self.configurations else ()
+        self.grids = {} if self.configurations else _resolve_grids(rates, self.methods, options)
+        self.tuning_seeds = check_seeds(tuning_seeds) if self.grids or self.configurations else ()
         self.cache = cache
         self.progress = progress
         self.on_run_end = done
@@ -207,7 +210,7 @@ class Experiment:
         self.comparison.hold = hold
         self.searches = {name: self._make_search(name) for name in self.methods} if self.configurations else {}
         for name in self.methods:
-            check_scheduler(self._make_trial(name), name, self.rates, is_searched=name in self.searches)
+            check_scheduler(self._make_trial(name), name, self.grids.get(name, ()), is_searched=name in self.searches)
 
     def _make_search(self, name: str) -> Search:
         options = {
@@ -255,8 +258,8 @@ class Experiment:
         """Check the first run of each method, unless it is cached. ``prefix`` is added to error messages."""
         hasher = TrialHasher()
         for name in self.methods:
-            if self.rates:
-                first = self._make_tuning_trials(name, self.rates[0])[0]
+            if name in self.grids:
+                first = self._make_tuning_trials(name, self.grids[name][0])[0]
             else:
                 first = self._make_timed_trial(name, seed=self.seeds[0])
             path = cache_path(first, self.cache, hasher)
@@ -267,10 +270,10 @@ class Experiment:
         """Tune the methods, then train each method once per seed."""
         comparison = self.comparison
         comparison.results.update({name: [] for name in self.methods})
-        tuning_runs = (self.configurations or len(self.rates)) * len(self.tuning_seeds)
-        total_runs = len(self.methods) * (tuning_runs + len(self.seeds))
+        candidates = self.configurations * len(self.methods) + sum(map(len, self.grids.values()))
+        total_runs = candidates * len(self.tuning_seeds) + len(self.methods) * len(self.seeds)
         with closing(progress_bar(total_runs, "runs", comparison.title, self.progress)) as run_bar:
-            if self.rates:
+            if self.grids:
                 self._tune(run_bar.update)
             if self.searches:
                 self._search(run_bar.update)
@@ -302,33 +305,41 @@ class Experiment:
                 self._report_untuned(name, "configuration", "the first one")
 
     def _tune(self, on_run_end: Callable[[], object]) -> None:
-        """Try each learning rate for each method, record the scores in the comparison, and use the best rates."""
-        groups = {(name, lr): self._make_tuning_trials(name, lr) for name in self.methods for lr in self.rates}
+        """Try each method's learning rates, record the scores in the comparison, and use the best rates."""
+        groups = {(name, lr): self._make_tuning_trials(name, lr) for name, grid in self.grids.items() for lr in grid}
 
         def summarize(outcome: Outcome) -> tuple[float, bool]:
             return score_curve(outcome, accuracy=self.task.accuracy is not None), isinstance(outcome, Diverged)
 
         with expect_divergence():
             summaries = run_groups(groups, self.cache, on_run_end, summarize)
-        tried: dict[str, dict[float, float]] = {name: {} for name in self.methods}
-        candidates: dict[str, dict[float, float]] = {name: {} for name in self.methods}
+        tried: dict[str, dict[float, float]] = {name: {} for name in self.grids}
+        candidates: dict[str, dict[float, float]] = {name: {} for name in self.grids}
         for (name, lr), runs in summaries.items():
             scores, has_diverged = zip(*runs)
             tried[name][lr] = fmean(scores)
             if not math.isnan(tried[name][lr]) and not all(has_diverged):
                 candidates[name][lr] = tried[name][lr]
-        self.options["lr"] = {
-            name: best_rate(candidates[name]) if candidates[name] else min(self.rates) for name in self.methods
+        given = {name: self._make_trial(name).options.get("lr") for name in self.methods}
+        self.options["lr"] = given | {
+            name: best_rate(candidates[name]) if candidates[name] else min(grid) for name, grid in self.grids.items()
         }
         self.comparison.tried = tried
-        grid = ", ".join(f"{lr:g}" for lr in self.rates)
         self.comparison.notes.append(
             "Learning rates were tuned per method for the best mean test score over all evaluations "
-            f"(grid: {grid}; seeds: {', '.join(map(str, self.tuning_seeds))})."
+            f"({self._describe_grids()}; seeds: {', '.join(map(str, self.tuning_seeds))})."
         )
-        for name in self.methods:
+        for name, grid in self.grids.items():
             if not candidates[name]:
-                self._report_untuned(name, "learning rate", f"the smallest one, {min(self.rates):g}")
+                self._report_untuned(name, "learning rate", f"the smallest one, {min(grid):g}")
+
+    def _describe_grids(self) -> str:
+        """List the learning rates that are tried, by method unless all methods share them."""
+        texts = {name: ", ".join(f"{lr:g}" for lr in self.grids.get(name, ())) for name in self.methods}
+        distinct = set(texts.values())
+        if len(distinct) == 1:
+            return f"grid: {distinct.pop()}"
+        return "; ".join(f"{name}: {text or 'not tuned'}" for name, text in texts.items())
 
     def _report_untuned(self, name: str, candidate: str, fallback: str) -> None:
         """Warn, and note in the comparison, that a method's tuning had no score to choose by."""
@@ -416,14 +427,31 @@ def _resolve_configurations(configurations: int | None, rates: Any, options: Map
     return positive_int("configurations", configurations)
 
 
-def _resolve_rates(rates: Sequence[float] | None, options: Mapping[str, Any]) -> tuple[float, ...]:
-    """Return the learning rates to try, which are none by default if an option already sets the rate."""
-    if rates is None:
-        return RATES if all(options.get(name) is None for name in ("rule", "optimizer", "lr")) else ()
-    grid = tuple(number("rates", lr, 0) for lr in rates)
-    if grid and options.get("lr") is not None:
-        raise ArgumentError(f"lr={options['lr']!r} fixes the learning rate, but rates= tunes it. Pass only one.")
-    return grid
+def _resolve_grids(
+    rates: Rates | None, methods: Collection[str], options: Mapping[str, Any]
+) -> dict[str, tuple[float, ...]]:
+    """Return the learning rates of each method that is tuned. By default, none is if an option sets the rate."""
+    default = RATES if all(options.get(name) is None for name in ("rule", "optimizer", "lr")) else ()
+    checked = {key: _check_grid(rates[key]) for key in rates} if isinstance(rates, Mapping) else _check_grid(rates)
+    grids = {}
+    for name in methods:
+        selected = select_options({"rates": checked, "lr": options.get("lr")}, name, methods)
+        grid = default if selected.get("rates") is None else selected["rates"]
+        if grid and selected.get("lr") is not None:
+            raise ArgumentError(
+                f"lr={options['lr']!r} fixes the learning rate of {name}, but rates= tunes it. Pass only one."
+            )
+        if grid:
+            grids[name] = grid
+    return grids
+
+
+def _check_grid(grid: Iterable[float] | None) -> tuple[float, ...] | None:
+    """Check one list of learning rates, if there is one, and return it as a tuple."""
+    if grid is None:
+        return None
+    check_type("rates", grid, Iterable, "a list of learning rates, such as [0.01, 0.1], or {name: list}")
+    return tuple(number("rates", lr, 0) for lr in grid)
 
 
 def _describe_budget(options: Mapping[str, Any]) -> str:

@@ -9,6 +9,6 @@
 """
 
 from .resolve import capture_optimizers, create_optimizers, resolve_optimizer
-from .schedulers import create_scheduler
+from .schedulers import create_scheduler, takes_steps
 
-__all__ = ["capture_optimizers", "create_optimizers", "create_scheduler", "resolve_optimizer"]
+__all__ = ["capture_optimizers", "create_optimizers", "create_scheduler", "resolve_optimizer", "takes_steps"]

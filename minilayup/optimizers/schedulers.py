@@ -228,8 +228,6 @@ def _create_empty(blueprint: Blueprint) -> Optimizer:
 
 def create_scheduler(factory: Any, optimizer: Optimizer, total_steps: int | None) -> Any:
     """Call the function that was passed as ``scheduler=``, and check that it returns a step-based scheduler."""
-    _reject_plateau(factory)
-    check_type("scheduler", factory, Callable, EXAMPLE)
     scheduler = _call_factory(factory, optimizer, total_steps)
     _reject_plateau(scheduler)
     if getattr(scheduler, "optimizer", None) is not optimizer or not hasattr(scheduler, "step"):
@@ -249,8 +247,19 @@ def create_scheduler(factory: Any, optimizer: Optimizer, total_steps: int | None
     return scheduler
 
 
-def _call_factory(factory: Any, optimizer: Optimizer, total_steps: int | None) -> Any:
-    """Call ``factory(optimizer)``, with the length of the run if it requires a second argument."""
+def takes_steps(factory: Any) -> bool:
+    """Return whether ``scheduler=`` asks for the run's number of steps, so that its schedule fits any unit.
+
+    An argument with a default does not receive that number, and one with a name such as ``epochs`` implies a unit.
+    """
+    argument = _find_length_argument(factory)
+    return argument is not None and argument.name in LENGTH_ARGUMENTS
+
+
+def _find_length_argument(factory: Any) -> inspect.Parameter | None:
+    """Check the signature of ``scheduler=``, and return its required second argument, if it has one."""
+    _reject_plateau(factory)
+    check_type("scheduler", factory, Callable, EXAMPLE)
     if next(iter(get_arguments(factory)), None) in (None, "samples", "step"):
         raise ArgumentError(
             f"scheduler= must take the optimizer and return a scheduler. Pass {EXAMPLE}, or pass a function of the "
@@ -258,20 +267,28 @@ def _call_factory(factory: Any, optimizer: Optimizer, total_steps: int | None) -
         )
     extra = _get_required(factory)[1:]
     if not extra:
-        return factory(optimizer)
+        return None
 
     # The second argument of a class or a warm-up helper is often something else, such as gamma.
     name = extra[0].name
     is_class = isinstance(getattr(factory, "func", factory), type)
     if len(extra) > 1 or "warmup" in name or (is_class and name not in LENGTH_ARGUMENTS):
         raise ArgumentError(f"scheduler= needs a value for {name!r} to create a scheduler. Pass {EXAMPLE}.")
+    return extra[0]
+
+
+def _call_factory(factory: Any, optimizer: Optimizer, total_steps: int | None) -> Any:
+    """Call ``factory(optimizer)``, with the length of the run if it requires a second argument."""
+    argument = _find_length_argument(factory)
+    if argument is None:
+        return factory(optimizer)
     if total_steps is None:
         raise ArgumentError(
-            f"scheduler= takes the number of steps as {name!r}, but the length of this run is not known. "
+            f"scheduler= takes the number of steps as {argument.name!r}, but the length of this run is not known. "
             "Pass a function of the optimizer alone, epochs= or samples= to train(), or total_steps= to a custom loop."
         )
-    if extra[0].kind is inspect.Parameter.KEYWORD_ONLY:
-        return factory(optimizer, **{name: total_steps})
+    if argument.kind is inspect.Parameter.KEYWORD_ONLY:
+        return factory(optimizer, **{argument.name: total_steps})
     return factory(optimizer, total_steps)
 
 

@@ -33,7 +33,13 @@ from .checkpoint.restart import (
 from .checkpoint.weights import build_state_dict, describe_model, restore_frozen_weights
 from .config.devices import select_devices
 from .config.plan import Plan
-from .config.serialization import deserialize_plan, make_task, record_plan, serialize_optimizer_arguments
+from .config.serialization import (
+    deserialize_plan,
+    get_scheduler_unit,
+    make_task,
+    record_plan,
+    serialize_optimizer_arguments,
+)
 from .engines.assembly import Assembly
 from .engines.in_process import Threads
 from .engines.loading import start_loading
@@ -56,10 +62,11 @@ OLD_TIMEOUTS = {
 }
 
 
-@answering({"epochs": "samples=, the number of epochs times len(task.train)"})
+@answering({})
 def resume(
     path: str | Path,
     *,
+    epochs: float | None = None,
     samples: int | None = None,
     seconds: float | None = None,
     target: float | None = None,
@@ -69,10 +76,11 @@ def resume(
     schedule: Schedule | None = None,
     optimizer: Any = None,
     scheduler: Any = None,
+    scheduler_every: int | str | None = None,
     devices: Sequence[str] | None = None,
     cuda_graphs: bool | str | None = None,
     save: str | Path | None = None,
-    save_every: int | None = None,
+    save_every: int | str | None = None,
     progress: bool = True,
     watch: Callable[[Watch], None] | None = None,
     on_evaluation: EvaluationCallback | None = None,
@@ -84,9 +92,10 @@ def resume(
     checkpoint of ``save_every`` with the same arguments gives bitwise the weights of the uninterrupted run. Ctrl-C,
     SIGTERM or an earlier limit adds a checkpoint, which can change how the workers interleave.
 
-    The checkpoint's stopping conditions apply by default. Passing any of ``samples``, ``seconds`` and ``target``
-    replaces all three. The remaining steps use the hyperparameters and the schedule that you pass, even if they differ
-    from the original ones. The optimizer must keep its class and parameter groups, and the run's ``lr=`` still applies.
+    The checkpoint's stopping conditions apply by default. Passing any of ``epochs``, ``samples``, ``seconds`` and
+    ``target`` replaces all of them. The remaining steps use the hyperparameters and the schedule that you pass, even if
+    they differ from the original ones. The optimizer must keep its class and parameter groups, and the run's ``lr=``
+    still applies.
 
     With ``samples=0``, or if the run has finished and no new condition is passed, the checkpoint's result is returned
     without training. That needs no launcher and no GPU, whichever engine wrote the file, and it writes no checkpoint.
@@ -95,6 +104,8 @@ def resume(
 
     Args:
         path: A checkpoint written by ``train(..., save=path)`` or `Result.save`.
+        epochs: Stop after this many passes over the training set in total, including those before the checkpoint.
+            Cannot be combined with ``samples``.
         samples: Stop after this many training samples in total, including those before the checkpoint. Pass 0 to
             only read the checkpoint.
         seconds: Stop after this many seconds in total, including those before the checkpoint.
@@ -105,14 +116,16 @@ def resume(
         rule: The original optimizer. Required only for a custom optimizer.
         schedule: The original learning rate schedule. Required only for a custom schedule.
         optimizer: The original ``optimizer`` argument, if there was one.
-        scheduler: The original ``scheduler`` argument, if there was one. It continues at the checkpoint's step, and
-            keeps the original run's ``scheduler_every``. Its total number of steps follows ``samples``.
+        scheduler: The original ``scheduler`` argument, if there was one. It continues at the checkpoint's step. Its
+            total number of steps follows ``epochs`` or ``samples``.
+        scheduler_every: When the scheduler steps, as in `train`. Default: as in the original run, if that had a
+            scheduler.
         devices: Devices for replicas and data. Default: those of the original run, which this machine may lack, or
             the CPU if the checkpoint is only read.
         cuda_graphs: Whether to replay CUDA graphs, as in `train`. Default: "auto" if the original run used them.
         save: Path of a new checkpoint, which may be ``path``. It is written at the end of the run, and on Ctrl-C or
             SIGTERM. Any other existing file is kept under a new name, as in `train`.
-        save_every: Training samples between intermediate checkpoints.
+        save_every: Training samples between intermediate checkpoints, or "epoch".
         progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
         watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
         on_evaluation: Callback ``(point, model)`` that receives each evaluation and a copy of the averaged model, on
@@ -141,6 +154,8 @@ def resume(
     if task is None:
         task = make_task(config["task"], config["task_name"])
     check_type("task", task, Task, "the Task that the checkpoint was trained on")
+    samples = validation.resolve_samples(task, epochs=epochs, samples=samples)
+    save_every = validation.resolve_save_interval(task, save_every)
 
     is_explicit_read = samples == 0
     is_read_only = is_explicit_read
@@ -162,7 +177,9 @@ def resume(
     with report_startup_errors():
         task = match_data(task, state, path, is_read_only)
         restore_frozen_weights(model, path, state)
-    arguments = _collect_optimizer_arguments(config, rule=rule, optimizer=optimizer, scheduler=scheduler)
+    arguments = _collect_optimizer_arguments(
+        config, task, rule=rule, optimizer=optimizer, scheduler=scheduler, scheduler_every=scheduler_every
+    )
     arguments["samples"] = get_scheduled_samples(state, samples, seconds)
     if optimizer is not None or scheduler is not None:  # Otherwise, the checkpoint has the rule unless it was passed.
         rule = validation.resolve_rule(task, model, method, batch_size=config["batch_size"], **arguments)
@@ -262,7 +279,7 @@ def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) ->
 
 
 def _collect_optimizer_arguments(
-    config: dict[str, Any], *, rule: Any, optimizer: Any, scheduler: Any
+    config: dict[str, Any], task: Task, *, rule: Any, optimizer: Any, scheduler: Any, scheduler_every: int | str | None
 ) -> dict[str, Any]:
     """Complete the optimizer arguments of `resume` with those that the checkpoint stores, except for ``samples``."""
     original = config.get("optimizer_arguments") or {}
@@ -271,8 +288,15 @@ def _collect_optimizer_arguments(
             raise ArgumentError(f"The run used {name}=, which a checkpoint cannot store. Pass it again as {name}=.")
     if rule is None and optimizer is None and scheduler is not None:
         rule = deserialize(original.get("rule", config["rule"]), "rule")
-    stored = {name: original.get(name) for name in ("scheduler_every", "lr")}
-    return {"rule": rule, "optimizer": optimizer, "scheduler": scheduler, **stored}
+    if scheduler_every is None:
+        scheduler_every = get_scheduler_unit(config)
+    return {
+        "rule": rule,
+        "optimizer": optimizer,
+        "scheduler": scheduler,
+        "scheduler_every": validation.resolve_scheduler_interval(task, scheduler, scheduler_every),
+        "lr": original.get("lr"),
+    }
 
 
 def _check_edits(path: str | Path, edits: dict[str, str], is_finished: bool) -> None:

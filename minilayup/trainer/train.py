@@ -25,7 +25,7 @@ from ..schedules import resolve_schedule
 from ..task import Task
 from ..weights.copying import alias_on, copy_model, keep_on_gpu
 from ..weights.gradients import resolve_max_norm
-from ..weights.model_checks import check_model, warn_about_evaluation_mode
+from ..weights.model_checks import check_model
 from ..weights.replica import device_of
 from . import validation
 from .checkpoint.frozen import recreate_model, repair_frozen_weights
@@ -90,14 +90,14 @@ def train(
     slow: Slow | None = None,
     link: Links | None = None,
     trace: bool = True,
-    evaluate_every: int | list[int] | None = None,
+    evaluate_every: int | str | list[int] | None = None,
     micro_batches: int = 1,
     layers: str | list[str] = "module",
     autocast: str | None = None,
     channels_last: bool = False,
     cuda_graphs: bool | str = False,
     save: str | Path | None = None,
-    save_every: int | None = None,
+    save_every: int | str | None = None,
     progress: bool = True,
     watch: Callable[[Watch], None] | None = None,
     on_evaluation: EvaluationCallback | None = None,
@@ -124,10 +124,11 @@ def train(
         schedule: Function from the number of samples seen to a learning rate multiplier. Default: constant.
         optimizer: A `torch.optim` optimizer instead of ``rule``: a class, a function that takes the model and returns
             an optimizer or a list of them, or an instance built on the module that was passed to the `Task`.
-        scheduler: Function that takes the optimizer, and optionally the total number of steps, and returns a
-            `torch.optim.lr_scheduler` scheduler.
-        scheduler_every: Training samples between two steps of the scheduler, summed over all workers, or "epoch".
-            Default: one batch per replica.
+        scheduler: Function of ``(optimizer)`` or ``(optimizer, steps)`` that returns a `torch.optim.lr_scheduler`
+            scheduler. ``steps`` is the number of times that the scheduler steps in the whole run.
+        scheduler_every: When the scheduler steps: "epoch", "step" (after one batch per replica), or a number of
+            training samples, summed over all workers. Required unless ``scheduler`` takes ``steps``, in which case
+            the default is "step".
         max_grad_norm: Limit on the L2 norm of the whole gradient. Only for methods that update after the backward pass.
         max_layer_grad_norm: Limit on the L2 norm of each layer's gradient.
         engine: How the workers are executed: "threads", "virtual" (on a simulated clock), "processes" or "torchrun"
@@ -141,8 +142,8 @@ def train(
         link: Simulated latency, bandwidth and message loss between workers: one `Link` for all workers, or
             ``{worker: Link}`` for some of them. By default, messages arrive instantly.
         trace: Whether to record events and staleness.
-        evaluate_every: Training samples between evaluations. Default: a tenth of the run if it is limited by
-            ``epochs`` or ``samples`` and not by ``seconds``, otherwise half an epoch; at least one batch. With
+        evaluate_every: Training samples between evaluations, or "epoch". Default: a tenth of the run if it is limited
+            by ``epochs`` or ``samples`` and not by ``seconds``, otherwise half an epoch; at least one batch. With
             ``target``, the default also evaluates after a half, a quarter, and so on, of the first interval. A list
             gives the first sample counts, after which evaluations follow at multiples of the last.
         micro_batches: Number of equal parts to split each batch into. Their gradients accumulate into one update.
@@ -158,8 +159,8 @@ def train(
         save: Path of a checkpoint for `resume`. It is written at the end of the run, and on Ctrl-C or SIGTERM.
             An existing ``run.pt`` that the run does not continue is kept as ``run.1.pt``. If a write fails or the
             state is doubtful, training continues with a warning; see `Result.unsaved`.
-        save_every: Training samples between intermediate checkpoints. At each one, all threads finish their
-            batches, or their round, and are restarted.
+        save_every: Training samples between intermediate checkpoints, or "epoch". At each one, all threads finish
+            their batches, or their round, and are restarted.
         progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
         watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
         on_evaluation: Callback ``(point, model)`` that receives each evaluation and a copy of the averaged model, on
@@ -198,6 +199,8 @@ def train(
     check_formats(autocast, channels_last)
     validation.check_cuda_graphs(cuda_graphs)
     validation.check_checkpointing(save, save_every, resume)
+    save_every = validation.resolve_save_interval(task, save_every)
+    scheduler_every = validation.resolve_scheduler_interval(task, scheduler, scheduler_every)
     validation.check_batch_size(batch_size, micro_batches)
     budget = validation.resolve_budget(task, samples=samples, seconds=seconds, target=target, batch_size=batch_size)
     evaluate_every = validation.resolve_evaluation_interval(task, budget, evaluate_every)
@@ -225,7 +228,7 @@ def train(
         "rule": rule,
         "optimizer": optimizer,
         "scheduler": scheduler,
-        "scheduler_every": validation.resolve_scheduler_interval(task, scheduler, scheduler_every),
+        "scheduler_every": scheduler_every,
         "lr": lr,
         "samples": get_scheduled_samples(state, samples, seconds),
     }
@@ -308,7 +311,6 @@ def initialize_model(
     with RNG_LOCK, seeded(seed, devices):
         model = task.model() if state is None else recreate_model(task, state)
     check_model(model)
-    warn_about_evaluation_mode(model, can_copy=True)
     if is_default_device and (device := device_of(model)).type != "cpu":
         warn(
             f"The model is on {device}, but the run trains on the CPU. Pass devices=['{device}'] or devices=lu.gpus(), "

@@ -19,7 +19,7 @@ from ..methods.baselines.backup_sgd import BackupSGD
 from ..methods.baselines.ddp import DDP
 from ..methods.pd_asgd import PDASGD
 from ..methods.sync_sgd import SyncSGD
-from ..optimizers import resolve_optimizer
+from ..optimizers import resolve_optimizer, takes_steps
 from ..rules import Rule
 from ..runtime.comm.links import Links, check_links
 from ..runtime.method import Method
@@ -111,15 +111,30 @@ def resolve_rule(
 
 
 def resolve_scheduler_interval(task: Task, scheduler: Any, scheduler_every: int | str | None) -> int | None:
-    """Return the samples between two steps of the scheduler, or None for one batch per replica."""
+    """Return the samples between two steps of the scheduler, or None for "step", which is one batch per replica."""
     if scheduler_every is None:
+        if scheduler is not None and not takes_steps(scheduler):
+            raise ArgumentError(
+                "scheduler= has no required argument named 'steps', so it is not known whether it counts epochs or "
+                "steps. Pass scheduler_every='epoch' to step it after each epoch, scheduler_every='step' to step it "
+                "after one batch per replica, or the number of samples between two of its steps."
+            )
         return None
     if scheduler is None:
         raise ArgumentError(f"scheduler_every={scheduler_every!r} needs a scheduler to step. Pass scheduler=.")
     if isinstance(scheduler_every, str):
-        choose("scheduler_every", scheduler_every, ["epoch"], "a number of samples")
+        unit = choose("scheduler_every", scheduler_every, ["epoch", "step"], "a number of samples")
+        if unit == "step":
+            return None
+    return _resolve_interval(task, "scheduler_every", scheduler_every)
+
+
+def _resolve_interval(task: Task, name: str, interval: object) -> int:
+    """Return the samples in an interval that is a number or "epoch"."""
+    if isinstance(interval, str):
+        choose(name, interval, ["epoch"], "a number of samples")
         return len(task.train)
-    return positive_int("scheduler_every", scheduler_every)
+    return positive_int(name, interval)
 
 
 def get_loader_options(task: object = None, *_: Any, **__: Any) -> dict[str, Any]:
@@ -165,7 +180,9 @@ def resolve_budget(
     return Budget(samples, seconds, target, int(batch_size))
 
 
-def resolve_evaluation_interval(task: Task, budget: Budget, evaluate_every: int | list[int] | None) -> int | list[int]:
+def resolve_evaluation_interval(
+    task: Task, budget: Budget, evaluate_every: int | str | list[int] | None
+) -> int | list[int]:
     """Return `Plan.every`.
 
     By default, a run with a target is also evaluated after a half, a quarter, and so on, of the first interval, down
@@ -174,7 +191,7 @@ def resolve_evaluation_interval(task: Task, budget: Budget, evaluate_every: int 
     if isinstance(evaluate_every, list) and evaluate_every:
         return sorted(positive_int("evaluate_every", count) for count in evaluate_every)
     if evaluate_every is not None:
-        return positive_int("evaluate_every", evaluate_every)
+        return _resolve_interval(task, "evaluate_every", evaluate_every)
 
     interval = budget.samples // 10 if budget.samples and not budget.seconds else len(task.train) // 2
     counts = [max(budget.batch_size, int(interval))]
@@ -202,7 +219,7 @@ def check_cuda_graphs(cuda_graphs: object) -> None:
         raise ArgumentError(f"cuda_graphs={cuda_graphs!r} is not allowed. Pass True, False or 'auto'.")
 
 
-def check_checkpointing(save: str | Path | None, save_every: int | None, resume: bool = False) -> None:
+def check_checkpointing(save: str | Path | None, save_every: int | str | None, resume: bool = False) -> None:
     """Check the checkpoint arguments. The engine checks that the file can be written, on the rank that writes it."""
     check_type("save", save, (str, os.PathLike, type(None)), "a checkpoint file name, such as 'run.pt'")
     check_type("resume", resume, bool, "True or False, and the checkpoint's path as save=")
@@ -210,11 +227,13 @@ def check_checkpointing(save: str | Path | None, save_every: int | None, resume:
         raise ArgumentError("save='' is empty. Pass a checkpoint file name, such as 'run.pt'.")
     if resume and save is None:
         raise ArgumentError("resume=True needs a checkpoint path. Pass save=, such as save='run.pt'.")
-    if save_every is None:
-        return
-    positive_int("save_every", save_every)
-    if save is None:
-        raise ArgumentError(f"save_every={save_every} needs a checkpoint path. Pass save=, such as save='run.pt'.")
+    if save_every is not None and save is None:
+        raise ArgumentError(f"save_every={save_every!r} needs a checkpoint path. Pass save=, such as save='run.pt'.")
+
+
+def resolve_save_interval(task: Task, save_every: int | str | None) -> int | None:
+    """Return the samples between two checkpoints, or None to save only at the end."""
+    return None if save_every is None else _resolve_interval(task, "save_every", save_every)
 
 
 def check_batch_size(batch_size: int, micro_batches: int) -> None:

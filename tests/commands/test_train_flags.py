@@ -47,7 +47,11 @@ CASES = [
         dict(name="fashion-mnist", model="small-mlp", download=True),
         dict(method=lu.GoSGD(2, probability=0.75)),
     ),
-    ("layup --task quadratic", dict(name="quadratic"), dict(method=lu.LayUp(2, probability=0.5))),
+    (
+        "layup --task quadratic --save run.pt --save-every epoch",
+        dict(name="quadratic"),
+        dict(method=lu.LayUp(2, probability=0.5), save=Path("run.pt"), save_every="epoch"),
+    ),
 ]
 
 

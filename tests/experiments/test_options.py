@@ -11,6 +11,7 @@ from torch.optim.lr_scheduler import CyclicLR, LambdaLR, OneCycleLR
 
 import minilayup as lu
 from minilayup.errors import ArgumentError
+from minilayup.experiments.compare import RATES
 from minilayup.experiments.options import SINGLE_RUN_OPTIONS
 from minilayup.experiments.trials import Trial
 from tests.experiments.helpers import toy_task
@@ -27,7 +28,7 @@ VALUES = {
     "rule": lu.rules.AdamW(),
     "schedule": lambda samples: 0.5,
     "optimizer": partial(torch.optim.RMSprop, alpha=0.9),
-    "scheduler": lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5),
+    "scheduler": torch.optim.lr_scheduler.CosineAnnealingLR,
     "scheduler_every": 32,
     "max_grad_norm": 0.01,
     "max_layer_grad_norm": 0.01,
@@ -277,7 +278,7 @@ def test_ddp_with_a_link_needs_an_explicit_engine():
 def test_rate_that_the_scheduler_overrides_is_neither_tuned_nor_reported(options, advice, monkeypatch):
     monkeypatch.setattr("minilayup.experiments.trials.train", fail_run)
     with pytest.raises(lu.ArgumentError, match=rf"^SGD\(\): scheduler= sets its own learning rates.* {advice}"):
-        compare([lu.SGD()], **{"scheduler": fixed_cycle, "lr": None, **options})
+        compare([lu.SGD()], **{"scheduler": fixed_cycle, "scheduler_every": "step", "lr": None, **options})
 
 
 @pytest.mark.parametrize(
@@ -291,7 +292,7 @@ def test_scheduler_may_set_the_rate_if_nothing_else_does(options):
     "scheduler",
     [
         lambda optimizer, steps: OneCycleLR(optimizer, optimizer.param_groups[0]["lr"], total_steps=steps),
-        lambda optimizer: LambdaLR(optimizer, lambda step: min(1, step / 3)),  # Every rate starts at 0.
+        lambda optimizer, steps: LambdaLR(optimizer, lambda step: min(1, step / 3)),  # Every rate starts at 0.
     ],
     ids=["one cycle", "warm-up"],
 )
@@ -323,3 +324,52 @@ def test_momentum_that_the_scheduler_overrides_is_not_searched(rule):
     with pytest.raises(lu.ArgumentError, match=r"sets its own momentum.* cycle_momentum=False"):
         search(scheduler=scheduler)
     assert search(scheduler=partial(scheduler, cycle_momentum=False)).tuned
+
+
+def test_each_method_is_tuned_on_its_own_grid():
+    task = replace(toy_task(), accuracy=None)
+    optimizers = {"sgd": torch.optim.SGD, "adam": torch.optim.Adam}
+    grids = {"sgd": [0.1, 0.3], "adam": [0.003, 0.01, 0.03]}
+    options = {"lr": None, "tuning_seeds": [1], "evaluate_every": 16}
+    together = compare(dict.fromkeys(grids, lu.SGD()), task, optimizer=optimizers, rates=grids, **options)
+    for name, grid in grids.items():
+        alone = compare({name: lu.SGD()}, task, optimizer=optimizers[name], rates=grid, **options)
+        assert together.tried[name] == alone.tried[name]
+        assert_same_weights(together.results[name][0], alone.first_run)
+    assert "sgd: 0.1, 0.3; adam: 0.003, 0.01, 0.03; seeds: 1" in together.notes[0]
+
+
+@pytest.mark.parametrize(
+    ("rates", "lr", "expected"),
+    [
+        ({"SyncSGD": [0.3]}, {"SGD": 0.2}, [0.2, 0.3, 0.3]),
+        ({"SyncSGD": [0.3], "SyncSGD(workers=3)": [0.4], "SGD": []}, None, [0.05, 0.3, 0.4]),
+        ({"SyncSGD(workers=3)": [0.4]}, {"SGD": 0.2}, [0.2, 0.05, 0.4]),
+    ],
+)
+def test_grids_have_the_keys_of_other_options(rates, lr, expected):
+    options = {"rates": rates, "lr": lr, "tuning_seeds": [1], "evaluate_every": 32}
+    comparison = sweep([lu.SGD(), lu.SyncSGD(2), lu.SyncSGD(3)], {"only": options}).comparisons["only"]
+    assert [runs[0].settings["lr"] for runs in comparison.results.values()] == expected
+    assert "SGD(): not tuned" in comparison.notes[0]
+
+
+def test_method_without_a_grid_has_the_default_one():
+    options = {"rates": {"SyncSGD": [0.3]}, "lr": None, "tuning_seeds": [1], "evaluate_every": 32}
+    assert tuple(compare([lu.SGD(), lu.SyncSGD(2)], **options).tried["SGD()"]) == RATES
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"rates": {"SDG": [0.1]}}, "rates='SDG' is not known. Did you mean 'SGD'"),
+        ({"rates": {"SGD": 0.1}}, "rates=0.1 has type float. Pass a list"),
+        ({"rates": 0.1}, "rates=0.1 has type float. Pass a list"),
+        ({"rates": {"SGD": [-1]}}, "rates=-1 is not allowed"),
+        ({"rates": {"SGD": [0.1]}, "lr": {"SGD": 0.1}}, r"fixes the learning rate of SGD\(\)"),
+        ({"rates": {"SGD": [0.1]}, "configurations": 2}, "omit rates="),
+    ],
+)
+def test_invalid_grid_is_rejected(options, message, no_training):
+    with pytest.raises(lu.ArgumentError, match=message):
+        compare([lu.SGD()], **{"lr": None, **options})

@@ -104,7 +104,11 @@ CASES = {
     "fast": FAST,
     "parameters": {"layers": "parameter"},
     "schedule": {"rule": lu.rules.AdamW(0.01), "schedule": lu.rules.Cosine(192)},
-    "torch.optim": {"optimizer": torch.optim.Adam, "scheduler": partial(torch.optim.lr_scheduler.StepLR, step_size=2)},
+    "torch.optim": {
+        "optimizer": torch.optim.Adam,
+        "scheduler": partial(torch.optim.lr_scheduler.StepLR, step_size=2),
+        "scheduler_every": "step",
+    },
     "layer clipping": {"max_layer_grad_norm": 0.05},
     "clipping": {"max_grad_norm": 0.05, **FAST},
     "formats": {"autocast": "bfloat16", "channels_last": True},

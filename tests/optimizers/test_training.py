@@ -15,6 +15,7 @@ from .common import assert_same_weights, muon_with_adamw
 RECIPE = {
     "optimizer": lambda model: muon_with_adamw(model),
     "scheduler": lambda optimizer: LambdaLR(optimizer, lambda step: min(step / 6, 1)),
+    "scheduler_every": "step",
     "progress": False,
 }
 

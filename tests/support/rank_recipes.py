@@ -81,7 +81,7 @@ def use_recipes(cases, stem, engine=ENGINE):
         task = make_task(**task_options)
         recipes = {"optimizer": partial(torch.optim.Adagrad, eps=1e-3), "scheduler": partial(LinearLR, total_iters=30)}
         saving = {"save": path, "save_every": 100, "evaluate_every": 80}
-        first = train(task, method, samples=320, engine=engine, **saving, **recipes, **options)
+        first = train(task, method, samples=320, engine=engine, scheduler_every="step", **saving, **recipes, **options)
         resumed = lu.resume(path, task=task, samples=first.samples + 320, progress=False, **recipes)
         writes = Counter(event.batch for event in first.trace.events("write") if event.layer == 0)
         is_shared = torch._C._is_cow_tensor(first.model.base.weight)
@@ -108,7 +108,7 @@ def start_with_different_options():
     """Pass each option on rank 1 only, and return the error messages."""
     options = {
         "optimizer": torch.optim.Adam,
-        "scheduler": LinearLR,
+        "scheduler": lambda optimizer, steps: LinearLR(optimizer, total_iters=steps),
         "max_grad_norm": 1.0,
         "max_layer_grad_norm": 1.0,
         "autocast": "float16",

@@ -202,7 +202,9 @@ def has_slow_link(result, plain):
     return result.bytes_put > 0 and (result.seconds > undelayed_seconds or result.lost > 0)
 
 
-ZERO_SCHEDULER = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: 0.0)
+ZERO_SCHEDULER = dict(
+    scheduler=partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: 0.0), scheduler_every="step"
+)
 
 # The first word of a key is the option's name.
 EFFECTS = {
@@ -220,8 +222,8 @@ EFFECTS = {
     "rule": Effect(dict(rule=lu.rules.AdamW(lr=0)), has_initial_weights),
     "schedule": Effect(dict(schedule=lambda samples: 0.0), has_initial_weights),
     "optimizer": Effect(dict(optimizer=partial(torch.optim.RMSprop, lr=1e-12), rule=None), has_initial_weights),
-    "scheduler": Effect(dict(scheduler=ZERO_SCHEDULER, optimizer=torch.optim.Adam, rule=None), has_initial_weights),
-    "scheduler with rule": Effect(dict(scheduler=ZERO_SCHEDULER), has_initial_weights),
+    "scheduler": Effect(dict(ZERO_SCHEDULER, optimizer=torch.optim.Adam, rule=None), has_initial_weights),
+    "scheduler with rule": Effect(ZERO_SCHEDULER, has_initial_weights),
     "scheduler_every": Effect(
         dict(scheduler=partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: step), scheduler_every=10**4),
         has_initial_weights,

@@ -338,5 +338,3 @@ def test_finished_checkpoint_says_so_and_keeps_its_own_settings(tmp_path):
             again = run(1e-5, samples)
         assert again.score == first.score
         assert again.settings == {**first.settings, "resumed": str(tmp_path / "run.pt")}
-    with pytest.raises(ArgumentError, match=r"no argument 'epochs'\. Pass samples="):
-        lu.resume(tmp_path / "run.pt", epochs=2)

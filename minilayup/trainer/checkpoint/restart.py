@@ -14,7 +14,7 @@ from ...methods.serialization import CUSTOM_TAG
 from ...optimizers.record import record_from_repr
 from ...task import Task
 from ..config.plan import Plan
-from ..config.serialization import record_plan, serialize_plan
+from ..config.serialization import get_scheduler_unit, record_plan, serialize_plan
 from .file import read
 
 STOPPING_CONDITIONS = ("samples", "seconds", "target")
@@ -126,6 +126,10 @@ def prepare_restart(state: dict[str, Any], path: str, plan: Plan, engine: str) -
     # An engine's options, such as its timeouts, may change.
     saved = {**state["what"], "engine": state["what"]["engine"].partition("(")[0]}
     current = {**serialize_plan(plan), "engine": engine.partition("(")[0]}
+    units = (get_scheduler_unit(saved), get_scheduler_unit(current))
+    if None not in units:  # This comes first, so that an error names the argument as it is passed.
+        saved = {"scheduler_every": units[0], **saved}
+        current = {"scheduler_every": units[1], **current}
     exempt = {*MAY_CHANGE, "optimizer_record", "cuda_graphs"}
     if has_new_length(state, plan.samples, plan.seconds):
         exempt.add("schedule")

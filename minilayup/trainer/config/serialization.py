@@ -61,6 +61,14 @@ def serialize_optimizer_arguments(
     }
 
 
+def get_scheduler_unit(config: dict[str, Any]) -> int | str | None:
+    """Return the ``scheduler_every`` of a serialized plan, as "step" or in samples, or None if it has no scheduler."""
+    arguments = config.get("optimizer_arguments") or {}
+    if not arguments.get("scheduler"):
+        return None
+    return arguments.get("scheduler_every") or "step"  # It is stored as None, and early releases had no other unit.
+
+
 def deserialize_plan(config: dict[str, Any], **overrides: Any) -> Plan:
     """Rebuild a `Plan` from the output of `serialize_plan`.
 

@@ -23,7 +23,7 @@ LOCAL = [lu.DNI(BLOCKS), lu.Greedy(BLOCKS), lu.BLL(BLOCKS, feedback="direct"), l
 ALL = [*EXACT[:2], lu.FeedbackAlignment(), *STALE, *LOCAL]
 
 ADAM = partial(torch.optim.Adam, lr=0.01)
-HALVING = partial(ExponentialLR, gamma=0.5)
+HALVING = {"scheduler": partial(ExponentialLR, gamma=0.5), "scheduler_every": "step"}
 
 
 def each(methods):
@@ -61,7 +61,7 @@ def test_recipe_matches_pytorch(method, engine, autocast):
         scaler.update()
         optimizer.zero_grad()
 
-    recipe = dict(optimizer=ADAM, scheduler=HALVING, max_grad_norm=0.1, autocast=autocast, micro_batches=2)
+    recipe = dict(optimizer=ADAM, max_grad_norm=0.1, autocast=autocast, micro_batches=2, **HALVING)
     result = train(method, loss=LARGE_LOSS, engine=engine, **recipe)
     assert torch.equal(flatten(result.model), flatten(model))
     if autocast:
@@ -80,10 +80,10 @@ def test_independent_blocks_reject_global_clipping(method):
 def test_torch_optimizer_and_scheduler_match_builtin_ones(method):
     rule = lu.rules.SGD(0.125, momentum=0.9)
     expected = train(method, rule=rule, schedule=lambda samples: 0.5 ** (samples // BATCH_SIZE))
-    assert_same_weights(train(method, rule=rule, scheduler=HALVING), expected)
+    assert_same_weights(train(method, rule=rule, **HALVING), expected)
     if method != COMPENSATED:
         optimizer = partial(torch.optim.SGD, lr=0.125, momentum=0.9)
-        assert_same_weights(train(method, optimizer=optimizer, scheduler=HALVING), expected)
+        assert_same_weights(train(method, optimizer=optimizer, **HALVING), expected)
 
 
 @pytest.mark.sampled
@@ -131,7 +131,7 @@ def test_overflow_skips_only_the_rest_of_the_backward_pass():
     ids=str,
 )
 def test_recipe_is_the_same_on_every_engine_and_across_a_checkpoint(method, engine, tmp_path):
-    recipe = dict(loss=LARGE_LOSS, autocast="float16", scheduler=HALVING, max_layer_grad_norm=0.1)
+    recipe = dict(loss=LARGE_LOSS, autocast="float16", max_layer_grad_norm=0.1, **HALVING)
     if method != COMPENSATED:
         recipe["optimizer"] = ADAM
     actual = train(method, engine=engine, save=tmp_path / "run.pt", save_every=4 * BATCH_SIZE, **recipe)

@@ -124,13 +124,17 @@ def exempt(layer):
     return create
 
 
+def decay_at(milestone):
+    return lambda optimizer, steps: MultiStepLR(optimizer, [milestone])
+
+
 EDITS = {
     "lr": ("optimizer", lambda model: Adam(model.parameters(), 0.01), lambda model: Adam(model.parameters(), 0.1)),
     "betas": ("optimizer", Adam, partial(Adam, betas=[0.8, 0.999])),
     "class": ("optimizer", Adam, Adamax),
     "groups": ("optimizer", exempt(2), exempt(4)),
     "strength": ("rule", Custom(), Custom(strength=2.0)),
-    "scheduler": ("scheduler", partial(MultiStepLR, milestones=[2]), partial(MultiStepLR, milestones=[3])),
+    "scheduler": ("scheduler", decay_at(2), decay_at(3)),
     "schedule": ("schedule", lambda seen: 1.0, lambda seen: 0.5 if seen == 2 * BATCH else 1.0),
 }
 

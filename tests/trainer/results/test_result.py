@@ -58,7 +58,7 @@ def test_target_met_at_the_first_evaluation_gives_an_upper_bound(untrained: floa
 
 def test_evaluation_before_any_weight_has_changed_gives_an_upper_bound() -> None:
     warm_up = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: min(1, step))
-    result = train(lu.SGD(), has_accuracy=False, scheduler=warm_up, evaluate_every=[8, 96])
+    result = train(lu.SGD(), has_accuracy=False, scheduler=warm_up, scheduler_every="step", evaluate_every=[8, 96])
     untrained, unchanged, trained = (point.score for point in result.points)
     assert untrained == unchanged > trained
     target = (untrained + trained) / 2
