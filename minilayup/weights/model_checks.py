@@ -1,12 +1,12 @@
-"""Checks of a model and its device, which `minilayup.train` and the contexts for custom loops share."""
+"""Checks of a model and its device, for `minilayup.train` and the contexts for custom loops."""
 
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
 from ..errors import ArgumentError, warn
-from .copying import copy_model, is_compiled, lazy_clone
-from .modes import call_train, get_modes
+from .copying import is_compiled
+from .modes import list_names
 
 
 def check_model(model: nn.Module, is_layerwise: bool = True) -> None:
@@ -32,25 +32,16 @@ def check_model(model: nn.Module, is_layerwise: bool = True) -> None:
         )
 
 
-def warn_about_evaluation_mode(model: nn.Module, can_copy: bool = False) -> None:
-    """Name the parts of a model that will train in evaluation mode, unless that is evidently intended.
+def warn_about_evaluation_mode(model: nn.Module) -> None:
+    """Name the parts of a model that a custom loop trains in evaluation mode, unless that is evidently intended.
 
-    It is intended for single norm layers, for frozen parts, and where an override of ``train()`` selects it.
-
-    Args:
-        model: The model, which is not changed.
-        can_copy: Whether ``train()`` can be tried on a copy. Otherwise, each override is trusted with its submodules.
+    It is intended for single norm layers, for frozen parts, and in modules that override ``train()``.
     """
     intended: set[nn.Module] = set()
-    if can_copy and not all(get_modes(model).values()):
-        trial = copy_model(model, lazy_clone)
-        call_train(trial)
-        intended.update(module for module, copy in zip(model.modules(), trial.modules()) if not copy.training)
-
     names: list[str] = []
     for name, module in model.named_modules():
         is_frozen = {parameter.requires_grad for parameter in module.parameters()} == {False}
-        is_trusted = not can_copy and model.training and type(module).train is not nn.Module.train
+        is_trusted = model.training and type(module).train is not nn.Module.train
         if is_frozen or is_trusted:
             intended.update(module.modules())
         is_inside = any(name.startswith(f"{outer}.") for outer in names)
@@ -58,11 +49,10 @@ def warn_about_evaluation_mode(model: nn.Module, can_copy: bool = False) -> None
         if not module.training and module not in intended and not is_inside and (module._modules or is_dropout):
             names.append(name)
     if names:
-        listed = ", ".join(map(repr, names[:5])) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
         warn(
-            f"These modules are in evaluation mode, so they train without dropout or batch statistics: {listed}. "
-            "This happens when a pretrained model is wrapped, as by get_peft_model(). Unless you called .eval() on "
-            "purpose, call .train() on the whole model."
+            "These modules are in evaluation mode, so they train without dropout or batch statistics: "
+            f"{list_names(names)}. This happens when a pretrained model is wrapped, as by get_peft_model(). Unless you "
+            "called .eval() on purpose, call .train() on the whole model."
         )
 
 

@@ -89,7 +89,6 @@ def test_key_survives_redefinition_comments_and_training():
         ("x[:4]", "x[1:5]"),
         ("model = Net()", "model = Net(); model.linear.bias.data[0] += 1"),
         ("model = Net()", "model = Net(); model.linear.bias.requires_grad_(False)"),
-        ("model = Net()", "model = Net(); model.dropout.eval()"),
         ("task = ", HOOK + "task = "),
         ("Dropout(0.1)", "Dropout(0.2)"),
         ("tanh", "relu"),

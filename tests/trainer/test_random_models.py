@@ -83,6 +83,13 @@ class Net(nn.Module):
             layer = torch.nn.utils.parametrizations.weight_norm(layer)
         return layer.requires_grad_(feature not in ("frozen", "teacher"))
 
+    def train(self, mode=True):
+        super().train(mode)
+        for feature, layer in zip(self.features, self.layers):
+            if feature == "frozen norm":
+                layer.eval()
+        return self
+
     def forward(self, x):
         x = self.first(x)
         for feature, layer in zip(self.features, self.layers):
@@ -107,10 +114,7 @@ class Net(nn.Module):
 
 def make_model(scenario):
     torch.manual_seed(1)
-    model = Net(scenario.features)
-    for feature, layer in zip(scenario.features, model.layers):
-        if feature == "frozen norm":
-            layer.eval()
+    model = Net(scenario.features).train()
     return model.to(torch.float64 if scenario.double else torch.float32)
 
 
@@ -163,12 +167,6 @@ def compute_loss(variant, module, batch):
     return F.cross_entropy(out, y) + 0.1 * input_gradient.square().mean()
 
 
-def make_training_model(scenario):
-    model = make_model(scenario)
-    # A Task switches a model in evaluation mode to training mode entirely, including its frozen norm layers.
-    return model.train() if scenario.model == "evaluated" else model
-
-
 def accumulate_gradients(scenario, model, batch):
     for micro_batch in split(batch, scenario.micro_batches):
         loss = compute_loss(scenario.loss, model, micro_batch)
@@ -178,7 +176,7 @@ def accumulate_gradients(scenario, model, batch):
 
 
 def train_with_torch_optim(scenario):
-    model = make_training_model(scenario)
+    model = make_model(scenario)
     optimizer = TORCH_OPTIMIZERS[scenario.rule](model.parameters())
     for batch in split(make_tensors(scenario), STEPS):
         optimizer.zero_grad()
@@ -206,7 +204,7 @@ def train_with_minilayup(scenario, engine, method):
 
 
 def train_with_layerwise(scenario):
-    model = make_training_model(scenario)
+    model = make_model(scenario)
     with lu.layerwise(model, RULES[scenario.rule], micro_batches=scenario.micro_batches):
         for batch in split(make_tensors(scenario), STEPS):
             accumulate_gradients(scenario, model, batch)

@@ -1,7 +1,6 @@
 """Copies of a model keep its hooks and compiled blocks, and share frozen weights until something writes to them."""
 
 import threading
-import warnings
 from functools import partial
 from types import SimpleNamespace
 
@@ -127,15 +126,3 @@ def test_compiled_blocks_keep_weights_and_staleness(in_place):
     assert_same(compiled.model, eager.model)
     assert compiled.staleness() == eager.staleness()
     assert sum(calls) == 3 * (12 + 1)  # One graph per block, for each step and the trial batch.
-
-
-def test_wrapped_model_in_evaluation_mode_is_named_at_the_callers_line():
-    with pytest.warns(UserWarning, match=r"evaluation mode.*: '0'\.") as caught:
-        train(make_task(nn.Sequential(mlp().append(nn.Dropout()).eval())))
-    assert caught[0].filename.endswith("recipes.py")
-
-
-def test_frozen_batch_norm_gives_no_warning():
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        assert not train(make_task(mlp().append(nn.BatchNorm1d(3).eval()))).model[-1].training

@@ -72,21 +72,26 @@ def test_optimizer_may_contain_parameters_that_train_freezes():
     assert all(parameter.requires_grad for parameter in model.parameters())
 
 
-def test_modules_that_the_user_put_into_evaluation_mode_stay_in_it():
-    def make_model():
-        backbone = nn.Sequential(*make_layers(), Scaled(), nn.Dropout()).eval().requires_grad_(False)
-        return nn.Sequential(backbone, nn.Linear(6, 3))
-
-    assert_same(train(make_task(make_model), lr=0.05).model, train_plain(make_model))
+class Pretrained(nn.Sequential):
+    def train(self, mode=True):  # Hugging Face models have an override that freezes nothing.
+        return super().train(mode)
 
 
-def test_unrelated_override_does_not_hide_a_forgotten_train():
-    class Pretrained(nn.Sequential):
-        def train(self, mode=True):
-            return super().train(mode)
+WRAPPED = {
+    "backbone": lambda: nn.Sequential(nn.Sequential(*make_layers()).eval(), nn.Linear(6, 3)),
+    "override": lambda: nn.Sequential(Pretrained(*make_layers()).eval(), nn.Linear(6, 3)),
+    "frozen": lambda: nn.Sequential(nn.Sequential(*make_layers()).eval().requires_grad_(False), nn.Linear(6, 3)),
+    "one layer": lambda: nn.Sequential(nn.BatchNorm1d(6).eval(), nn.Linear(6, 3)),
+}
 
-    with pytest.warns(UserWarning, match="evaluation mode"):
-        train(make_task(nn.Sequential(Pretrained(*make_layers()).eval())))
+
+@pytest.mark.parametrize("factory", WRAPPED.values(), ids=WRAPPED)
+def test_submodule_that_train_would_switch_is_rejected_until_train_is_called(factory):
+    model = factory()
+    for source in (factory, model, lambda: model, lambda: model):  # The first error must not switch the caller's model.
+        with pytest.raises(lu.ArgumentError, match=r"statistics: '0'\. .*call model\.train\(\).*override train\("):
+            train(make_task(source))
+    assert_same(train(make_task(lambda: factory().train()), lr=0.05).model, train_reference(factory))
 
 
 def test_custom_loop_with_overrides_is_exact_and_quiet():
@@ -113,7 +118,7 @@ def test_train_may_have_another_signature(override):
     assert_same(train(make_task(lambda: Model(6, 3)), lr=0.05).model, train_plain(lambda: nn.Linear(6, 3)))
 
 
-def test_second_stage_releases_what_train_froze_but_not_what_the_user_did():
+def test_second_stage_releases_what_train_froze():
     class Staged(nn.Sequential):
         is_frozen = True
 
@@ -121,11 +126,13 @@ def test_second_stage_releases_what_train_froze_but_not_what_the_user_did():
             super().train(mode)
             self[1].train(mode and not self.is_frozen)
 
-    model = Staged(*make_layers(), nn.BatchNorm1d(6).eval())
-    for is_frozen, batches in [(True, 0), (True, 0), (False, 2), (True, 2)]:
-        model.is_frozen = is_frozen
+    model = Staged(*make_layers())
+    for _ in range(2):
         model = train(make_task(model), samples=2 * BATCH).model
-        assert (model[1].num_batches_tracked, model[2].num_batches_tracked) == (batches, 0)
+    assert model[1].num_batches_tracked == 0
 
-    reused = train(make_task(nn.Sequential(model[0], model[1].eval())), samples=BATCH).model
-    assert reused[1].num_batches_tracked == 2
+    model.is_frozen = False
+    with pytest.raises(lu.ArgumentError, match="'1'"):
+        train(make_task(model))
+    model.train()
+    assert train(make_task(model), samples=2 * BATCH).model[1].num_batches_tracked == 2
