@@ -2,7 +2,7 @@
 
 import copy
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from .data.batches import map_tensors, tensors, upload
 from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data, to_leaf
-from .errors import ArgumentError, get_signature, number, warn
+from .errors import ArgumentError, check_type, get_signature, number, warn
 from .host.process_state import RNG_LOCK, preserve_global_state
 from .weights.copying import check_untied, copy_model, keep_on_gpu
 from .weights.modes import call_train, enter_training_mode
@@ -46,16 +46,22 @@ class Task:
 
     Attributes:
         model: Function without arguments that returns a new `nn.Module`. A module is also accepted and is copied for
-            each run. It trains as after ``model.train()``, including any overrides of that method. Submodules in
-            evaluation mode stay in it, unless the model itself is in that mode, as ``from_pretrained`` returns it.
+            each run. It trains as after ``model.train()``. To keep a submodule in evaluation mode, override that
+            method. A model that is in training mode is rejected if the call would switch a submodule to that mode.
         train: Training data: tensors, a list of samples, a map-style Dataset or a `DataLoader`. It is wrapped in
             `Rows`. A loader provides its samples, its ``collate_fn``, its worker processes, and defaults for
             ``batch_size`` and ``shuffle``.
         test: Test data, in any of the same forms. A loader's own batches are evaluated.
-        loss: Function ``(module, batch)`` that returns the mean loss of the batch as a scalar tensor.
+        loss: Function ``(module, batch)`` that returns the mean loss of the batch as a scalar tensor. Evaluations call
+            it on the test batches too, with the module in evaluation mode.
         accuracy: Function ``(module, batch)`` that returns the fraction of correct predictions as a scalar tensor.
-            If None, evaluation reports the loss. Evaluation averages over test batches, weighted by their sizes.
-            Metrics such as F1 and AUC cannot be averaged this way, so compute them from the trained model.
+            If None, the score of a run is its test loss. Both are averaged over the test batches, weighted by their
+            sizes. Metrics such as F1 and AUC cannot be averaged this way, so pass them as ``metrics``.
+        metrics: Further test metrics by name. Each is a function ``(predictions, targets)`` or a ``torchmetrics``
+            metric, and returns one number. It receives the whole test set, in order and on the CPU.
+        predict: Function ``(module, batch)`` that returns the ``(predictions, targets)`` of a test batch, for
+            ``metrics``. Each is a tensor or array, a list with one item per sample, or a dict of these, and is
+            concatenated over the batches. Default: the logits and the targets of a batch ``(inputs, targets)``.
         name: Name to display in results.
         skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by label). See `minilayup.data.shards`.
         augment: Function ``(batch, seed, index)`` that returns an augmented training batch, or None. It receives the
@@ -82,6 +88,8 @@ class Task:
     augment: Callable[[Any, int, int], Any] | None = None
     collate_fn: Callable[[list[Any]], Any] | None = None
     data_hash: str = field(default="", repr=False)
+    metrics: Mapping[str, Callable[[Any, Any], Any]] = field(default_factory=dict, kw_only=True)
+    predict: Callable[[nn.Module, Any], tuple[Any, Any]] | None = field(default=None, kw_only=True)
     recipe: dict[str, Any] | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -91,6 +99,11 @@ class Task:
         _check_metric("loss", self.loss)
         if self.accuracy is not None:
             _check_metric("accuracy", self.accuracy)
+        self.metrics = _read_metrics(self.metrics)
+        if self.predict is not None:
+            check_type("predict", self.predict, Callable, "a function (module, batch)")
+            if not self.metrics:
+                raise ArgumentError("predict= has no effect without metrics=. Name at least one metric.")
         if self.augment is not None:
             _check_augment(self.augment)
         self.skew = number("skew", self.skew, low=0, high=1)
@@ -104,6 +117,11 @@ class Task:
         self.train = train
         if warning:
             warn(warning)
+
+    @property
+    def score_name(self) -> str:
+        """The metric that is a run's score: "accuracy", or "loss" if the task has no accuracy function."""
+        return "loss" if self.accuracy is None else "accuracy"
 
     def skewed(self, skew: float) -> Task:
         """Return a copy of the task with another label skew, from 0 (IID shards) to 1 (shards sorted by label)."""
@@ -299,6 +317,28 @@ def _check_metric(name: str, function: Any) -> None:
         f"{name} is called as {name}(module, batch), but {function!r} {problem}. Use tasks.classification_{name}, or "
         "a function of the form lambda module, batch: F.cross_entropy(module(batch[0]), batch[1])."
     )
+
+
+def _read_metrics(metrics: Any) -> dict[str, Callable[[Any, Any], Any]]:
+    """Check the ``metrics`` of a task, and return them as a dict. A ``MetricCollection`` is an `nn.ModuleDict`."""
+    check_type("metrics", metrics, (Mapping, nn.ModuleDict), "a dict of functions by name, such as {'f1': macro_f1}")
+    for name, metric in metrics.items():
+        if not isinstance(name, str) or name in ("accuracy", "loss"):
+            raise ArgumentError(
+                f"A metric cannot be named {name!r}. Use a string other than 'accuracy' and 'loss', which are the "
+                "names of the task's own functions."
+            )
+        check_type(f"metrics[{name!r}]", metric, Callable, "a function (predictions, targets)")
+        try:
+            arguments = list(get_signature(metric).parameters)
+        except ValueError:  # Some callables have no signature to inspect.
+            continue
+        if arguments[:1] in (["y_true"], ["labels_true"]):
+            raise ArgumentError(
+                f"metrics[{name!r}] takes the targets first, but a metric is called as (predictions, targets). "
+                "Wrap it, as in lambda logits, labels: f1_score(labels, logits.argmax(dim=1), average='macro')."
+            )
+    return dict(metrics.items())
 
 
 def _check_augment(augment: Any) -> None:

@@ -85,10 +85,10 @@ def classification_loss(module: nn.Module, batch: Any) -> Tensor:
         batch: Inputs and int64 class labels [B].
     """
     x, y = batch
-    return F.cross_entropy(_get_logits(module(x)), y)
+    return F.cross_entropy(get_logits(module(x)), y)
 
 
-def _get_logits(output: Any) -> Tensor:
+def get_logits(output: Any) -> Tensor:
     """Return the logits from a model's output, which is a tensor or a Hugging Face Transformers output object."""
     return output if isinstance(output, Tensor) else output.logits
 
@@ -100,7 +100,7 @@ def classification_accuracy(module: nn.Module, batch: Any) -> Tensor:
         ArgumentError: If the model outputs fewer than two classes, or the shapes of logits and labels do not match.
     """
     x, y = batch
-    logits = _get_logits(module(x))
+    logits = get_logits(module(x))
     if logits.dim() < 2 or logits.shape[1] < 2 or logits[:, 0].shape != y.shape:
         raise ArgumentError(
             f"classification_accuracy expects logits [B, classes] and labels [B], but the model returned "

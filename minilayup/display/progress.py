@@ -66,6 +66,7 @@ class ProgressLog:
         self._total = total or 0
         self._unit = unit
         self._title = title
+        self._postfix = ""
         self._start = time.perf_counter()
         self._next_log_time = self._start + LOG_INTERVAL
 
@@ -82,8 +83,14 @@ class ProgressLog:
         line = f"{self._title}: {count} {self._unit} after {elapsed:,.0f} s"
         if self._initial < self.n < self._total:  # The last batch can exceed the total.
             line += f", about {elapsed * (self._total - self.n) / (self.n - self._initial):,.0f} s left"
+        if self._postfix:
+            line += f"; {self._postfix}"
         sys.stderr.write(line + "\n")
         sys.stderr.flush()
+
+    def set_postfix_str(self, text: str, refresh: bool = False) -> None:
+        """Set the text at the end of the next line. ``refresh`` is tqdm's argument, and a log has nothing to redraw."""
+        self._postfix = text
 
     def external_write_mode(self) -> AbstractContextManager[None]:
         """Return a no-op context. Unlike a tqdm bar, a log need not be hidden while other code prints."""

@@ -147,9 +147,9 @@ class Comparison:
                 count += not all(is_target_met(point.score, self.target, run.metric == "accuracy") for point in later)
         return count
 
-    def _list_final_scores(self, method: str) -> list[float]:
+    def _list_final_runs(self, method: str) -> list[Result]:
         runs = self.results[method]
-        return [run.score for run in compress(runs, _mark_final_runs(runs))]
+        return list(compress(runs, _mark_final_runs(runs)))
 
     def _list_non_finite_methods(self) -> list[str]:
         """Return the methods of which a run has ended with a NaN or infinite score."""
@@ -247,7 +247,7 @@ class Comparison:
 
     def final(self, method: str) -> str:
         """Format a method's final test score as mean ± standard deviation over seeds."""
-        scores = self._list_final_scores(method)
+        scores = [run.score for run in self._list_final_runs(method)]
         if self.results[method][0].metric == "accuracy":
             return format_mean([score * 100 for score in scores], ".1f", unit="%")
         return format_mean(scores, ".4g")
@@ -407,6 +407,10 @@ class Comparison:
         if verdicts is not None:
             cells["against the best"] = verdicts.get(name, "–")
         cells[f"final {self.first_run.metric}"] = self.final(name)
+        for metric in self.first_run.metrics:
+            if metric not in ("accuracy", "loss"):
+                values = [run.metrics.get(metric, math.nan) for run in self._list_final_runs(name)]
+                cells[f"final {metric}"] = format_mean(values, ".4g")
         cells[f"samples/{self.first_run.unit_label}"] = format_throughput(self.results[name])
         return cells
 
@@ -488,38 +492,40 @@ class Comparison:
             )
         return notes
 
-    def plot(self, x: str = "samples", ax: Axes | None = None) -> Axes:
+    def plot(self, x: str = "samples", ax: Axes | None = None, metric: str | None = None) -> Axes:
         """Plot each method's mean test score against "samples", "updates" or "seconds", shading the range of seeds.
 
         With a target, one row per method marks where each run first reached it. If that is early in the runs, the
-        horizontal axis is logarithmic.
+        horizontal axis is logarithmic. ``metric`` names another test metric to plot, such as "loss".
         """
         first = self.first_run
+        curves = {name: self.mean_curve(name, x, metric) for name in self.completed}
         if ax is None:
             _, ax = plt.subplots(figsize=(6.4, 4.8))
-        curves = {name: self.mean_curve(name, x) for name in self.completed}
-        crossings = {} if self.target is None else {name: self.to_target(name, x) for name in curves}
-        draw_curves(ax, curves, list(self.results), crossings, self.target, is_accuracy=first.metric == "accuracy")
+        target = self.target if metric in (None, first.metric) else None
+        crossings = {} if target is None else {name: self.to_target(name, x) for name in curves}
+        draw_curves(ax, curves, list(self.results), crossings, target, is_accuracy=first.metric == "accuracy")
 
         label = f"time ({first.unit_label})" if x == "seconds" else x
         ax.set_xlabel(label + ", log scale" * (ax.get_xscale() == "log"))
-        ax.set_ylabel(f"test {first.metric} of the averaged model")
+        ax.set_ylabel(f"test {metric or first.metric} of the averaged model", parse_math=False)
         return ax
 
-    def mean_curve(self, method: str, x: str = "samples") -> tuple[Any, Any, Any, Any]:
+    def mean_curve(self, method: str, x: str = "samples", metric: str | None = None) -> tuple[Any, Any, Any, Any]:
         """Interpolate a method's learning curves onto a common grid of "samples", "updates" or "seconds".
 
         The grid consists of the evaluations of all runs, and a shorter run keeps its final score. If some runs stopped
         at the target, then after the last of them only the runs that give the `final` score count.
 
         Returns:
-            Four arrays of equal length: the grid, and the mean, minimum and maximum test score over seeds.
+            Four arrays of equal length: the grid, and the mean, minimum and maximum over seeds of the test score, or
+            of the test metric that ``metric`` names.
         """
         runs = self.results[method]
         curves = []
         stops = []
         for run in runs:
-            positions, scores = run.curve(x)
+            positions, scores = run.curve(x, metric)
             if (stop := _find_stop(run)) is not None:
                 stops.append(positions[stop])
                 del positions[stop + 1 :], scores[stop + 1 :]
@@ -533,7 +539,10 @@ class Comparison:
         return grid, table.mean(0, where=is_counted), low, high
 
     def rows(self) -> list[dict[str, Any]]:
-        """Return one flat dictionary per run for further analysis. The time to a missed target score is None."""
+        """Return one flat dictionary per run for further analysis.
+
+        The time to a missed target score is None. Metrics other than the score have keys such as "test_loss".
+        """
         return [self._flatten_run(name, run) for name, runs in self.completed.items() for run in runs]
 
     def _flatten_run(self, name: str, run: Result) -> dict[str, Any]:
@@ -557,7 +566,8 @@ class Comparison:
             row["waiting"] = fmean(run.waiting)
         row["drift"] = run.mean_drift
         row["bytes_put"] = run.bytes_put
-        return row
+        # The prefix keeps a metric from replacing another column, and a spreadsheet from reading its name as a formula.
+        return row | {f"test_{metric}": value for metric, value in run.metrics.items() if metric != run.metric}
 
     def to_csv(self, path: str | Path) -> Path:
         """Write a CSV file with one line per run and return its path."""

@@ -76,15 +76,6 @@ def test_model_in_eval_mode_is_switched_to_training_mode():
     assert has_same_state(result.model, train_with_torch_optim(make_batch_norm_model()))
 
 
-def test_submodule_in_eval_mode_stays_frozen():
-    model = make_batch_norm_model()
-    model[1].eval()
-    result = train(make_task(model))
-    assert result.model[1].num_batches_tracked == 0
-    assert result.model.training
-    assert not result.model[1].training
-
-
 class CachingModel(nn.Module):
     """A model that stores its last activations in an attribute."""
 
@@ -495,6 +486,27 @@ def test_progress_is_printed_as_lines_without_a_terminal(monkeypatch, capsys):
     assert lines[0] == "LayUp: 40 of 1,000 samples after 30 s, about 720 s left"
     assert 10 < len(lines) < 20
     assert progress.progress_bar(1000, "samples", "LayUp", show=False).disable
+
+
+def test_progress_shows_the_latest_training_loss_and_score(monkeypatch, capsys):
+    times = (2.0**power for power in itertools.count(6))  # Every update is due for a line.
+    monkeypatch.setattr(progress, "time", SimpleNamespace(perf_counter=lambda: next(times)))
+    points = []
+    reported = []
+
+    def watch(handle):
+        if len(points) > 2:
+            reported.append((capsys.readouterr().err.splitlines()[-1], points[-1].score))
+            handle.stop()
+
+    def constant(module, batch):
+        return cross_entropy(module, batch) * 0 + (2.5 if module.training else 7.0)
+
+    task = make_task(loss=constant, accuracy=lu.tasks.classification_accuracy)
+    callbacks = {"watch": watch, "on_evaluation": lambda point, _: points.append(point)}
+    train(task, samples=10**9, progress=True, evaluate_every=2 * BATCH, **callbacks)
+    line, accuracy = reported[0]
+    assert line.endswith(f" s left; training loss 2.5, test accuracy {accuracy:.1%}")
 
 
 def test_no_time_is_left_once_the_last_batch_exceeds_the_total(monkeypatch, capsys):

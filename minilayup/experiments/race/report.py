@@ -105,7 +105,8 @@ def curves(comparison: Comparison, panels: Sequence[str] = ("seconds", "samples"
         figure.legend(*axes.get_legend_handles_labels(), loc="outside upper left", ncols=legend_columns)
 
     spec = ".1%" if metric == "accuracy" else ".4g"
-    scores = [f"{name} {fmean(comparison._list_final_scores(name)):{spec}}" for name in comparison.completed]
+    means = {name: fmean(run.score for run in comparison._list_final_runs(name)) for name in comparison.completed}
+    scores = [f"{name} {mean:{spec}}" for name, mean in means.items()]
     description = f"{comparison.title}. Test {metric} against {' and '.join(panels).replace('seconds', 'time')}."
     return plotting.render(figure, f"{description} Final {metric}: {', '.join(scores)}")
 

@@ -23,6 +23,7 @@ from ...weights.copying import copy_model, lazy_clone
 from ...weights.hooks import leaves
 from ...weights.replica import device_of
 from ..config.plan import Plan
+from ..results.predictions import compute_named_metrics
 from ..results.score import call_metric, eval_mode, load_test_batches, score_batch, split_test_set
 
 _FORCE_EAGER = SharedContext(lambda: torch.compiler.set_stance("force_eager"))
@@ -169,7 +170,8 @@ def find_unused(model: nn.Module, loss: Tensor) -> list[str]:
 def check_score(task: Task, model: nn.Module, batch_size: int, has_state: bool = False) -> None:
     """Evaluate a copy of the model on one test batch of each size that evaluation will use.
 
-    Later evaluations report errors as NaN scores, so that they never lose a trained model.
+    Named metrics get the whole test set, because one such as AUC may reject a batch that lacks a class. Later
+    evaluations report errors as NaN scores, so that they never lose a trained model.
 
     Args:
         task: The task that provides the test data and the metric.
@@ -178,19 +180,20 @@ def check_score(task: Task, model: nn.Module, batch_size: int, has_state: bool =
         has_state: As in `score`. Such a model need not accept a smaller last batch.
 
     Raises:
-        ArgumentError: If the accuracy is not a fraction between 0 and 1.
+        ArgumentError: If the accuracy is not a fraction between 0 and 1, or a named metric is not a number.
     """
     device = device_of(model)
     model_copy = copy_model(model, lazy_clone)
-    metric = "loss" if task.accuracy is None else "accuracy"
 
     test_batches = split_test_set(task, batch_size, is_exact=has_state)
     first, last = test_batches[0], test_batches[-1]
     is_last_optional = has_state and not task.test._batch_sizes
     batches = [first] if len(first) == len(last) or is_last_optional else [first, last]
     for batch, count in load_test_batches(task, batches, device):
-        with _trial_call(f"the {metric} of {count} test samples", batch, device), eval_mode(model_copy):
+        with _trial_call(f"the {task.score_name} of {count} test samples", batch, device), eval_mode(model_copy):
             score_batch(task, model_copy, batch)
+    with preserve_global_state([device]):
+        dict(compute_named_metrics(model_copy, task, batch_size, has_state))
 
 
 def has_nonfinite_values(data: Any) -> bool:

@@ -82,7 +82,7 @@ def probe_model(plan: Plan) -> Traits:
 
         suspects = _find_side_channels(plan)
         is_shared = has_threads and suspects and _do_passes_interfere(plan, list(suspects))
-        collects_features = bool(suspects and task.accuracy) and _does_scoring_change_the_loss(plan)
+        collects_features = bool(suspects and (task.accuracy or task.metrics)) and _does_scoring_change_the_loss(plan)
     return Traits(
         unused=tuple(unused),
         sparse=tuple(sparse),

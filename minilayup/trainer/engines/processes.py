@@ -181,7 +181,7 @@ def _check_gpu_merge_order(method: Method) -> None:
 def _make_worker_plan(plan: Plan, model: nn.Module) -> Plan:
     """Return the `Plan` to send to worker processes, without the model factory and what only evaluation needs."""
     train = _make_worker_rows(plan)
-    task = replace(plan.task, model=model, accuracy=None, train=train, test=train)
+    task = replace(plan.task, model=model, accuracy=None, metrics={}, predict=None, train=train, test=train)
     return replace(plan, model=model, task=task, on_evaluation=None)
 
 

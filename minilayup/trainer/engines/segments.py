@@ -5,6 +5,7 @@ Resuming from a file takes the same path, so on the virtual clock a resumed run 
 """
 
 import gc
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -34,7 +35,7 @@ from ..checks.divergence import Health, check_health, count_non_finite_state, de
 from ..config.plan import Plan
 from ..config.serialization import serialize_plan
 from ..results.evaluate import Evaluator
-from ..results.result import Point, Result
+from ..results.result import Result, format_metrics, load_point
 from .saving import Saver, refuse_to_save
 from .watch import Watch
 
@@ -131,6 +132,8 @@ class Segment:
         watch = self.guard(self.watch)
 
         def report_progress() -> None:
+            if self.progress:
+                bar.set_postfix_str(_describe_progress(evaluator), refresh=False)
             bar.update(run.samples - bar.n)
             if watch is not None:
                 watch(handle)
@@ -184,8 +187,7 @@ class Segment:
             run.loading_seconds[thread] = seconds
         for worker, rng_state in enumerate(state["workers"]):
             set_random_state(run.random(worker), rng_state)
-        for fields in state["points"]:
-            evaluator.points.append(Point(**{**fields, "drift_layers": tuple(fields["drift_layers"])}))
+        evaluator.points += [load_point(saved, run.task.score_name) for saved in state["points"]]
         evaluator.watched = self.watched or evaluator.loss_totals()
         evaluator.unscored = self.unscored
         if self.trace is not None:
@@ -324,6 +326,16 @@ def run_segments(
         finding = health.doubt or f"Training may have diverged: {health.defect}"
         warn(f"{finding}. {DIVERGENCE_ADVICE}")
     return result
+
+
+def _describe_progress(evaluator: Evaluator) -> str:
+    """Return the training loss since the last evaluation and that evaluation's score, as far as they exist."""
+    if not evaluator.points:
+        return ""
+    last = evaluator.points[-1]
+    score = f"test {format_metrics({evaluator.run.task.score_name: last.score})}"
+    losses = (evaluator.get_recent_loss(*evaluator.loss_totals()), last.loss)
+    return next((f"training loss {loss:.4g}, {score}" for loss in losses if not math.isnan(loss)), score)
 
 
 def _decide_next(run: Run, segment: Segment, signals: DeferredSignals, group: Group) -> tuple[int, bool]:

@@ -14,15 +14,15 @@ the batches of all ranks. Each batch is weighted by its number of indices, even 
 ``batch_size=None``, it is weighted by the first dimension, which all of its fields must share.
 
 Other test data of a custom task are evaluated at the training batch size. To save time, a model with over 32 MiB of
-weights and far smaller activations gets larger batches. That requires test data in tensors, and a metric from
+weights and far smaller activations gets larger batches. That requires test data in tensors, and only the functions
 ``tasks.classification_*``. A model whose forward pass changes its attributes, such as a hidden state, always gets
-batches of exactly the training size, and a smaller last one. `score` says what happens if it rejects that.
+batches of exactly the training size, and a smaller last one. `fit_batches` says what happens if it rejects that.
 """
 
 import math
 from collections import defaultdict
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import compress
 from statistics import fmean
@@ -42,6 +42,7 @@ from ...weights.memory import SharedMemory, count_bytes, trim_heap
 from ...weights.replica import Layer, Replica, device_of, non_trainable_tensors
 from ...weights.snapshot import Snapshot, average_into, combine_buffers, normalize_weights
 from .drift import DriftMeter
+from .metrics import measure
 from .result import Point, Result
 from .score import eval_batch_size, is_target_met, score
 
@@ -178,8 +179,7 @@ class Evaluator:
                 self.reload_data()
         if self.is_interrupted():
             self.run.budget.close()
-        if self.run.plan.traits.collects_features:
-            self._discard_features(snapshot)
+        self._discard_features(snapshot)
         synchronize(self.run.devices)  # Finish reading before training resumes.
 
     def stop_early(self) -> None:
@@ -232,7 +232,7 @@ class Evaluator:
             updates=run.updates,
             seconds=run.clock.ended + self.points[-1].averaging_seconds,
             points=self.points,
-            metric="accuracy" if run.task.accuracy else "loss",
+            metric=run.task.score_name,
             bytes_put=sum(transport.bytes) + sum(run.collectives.bytes),
             merges=sum(transport.merges),
             skipped=sum(transport.skipped),
@@ -286,10 +286,11 @@ class Evaluator:
         return final
 
     def _discard_features(self, snapshot: Snapshot) -> None:
-        """Call the loss once, so that it consumes the test features that hooks have collected."""
+        """Call the loss once if hooks collect features for it, so that it consumes those of the test set."""
         run = self.run
-        with preserve_global_state([self._device]):
-            run.task.loss(self._average(snapshot)[0], run.plan.load_trial_batch(self._device))
+        if run.plan.traits.collects_features:
+            with preserve_global_state([self._device]):
+                run.task.loss(self._average(snapshot)[0], run.plan.load_trial_batch(self._device))
 
     def _report(self, point: Point, model: nn.Module) -> None:
         """Pass an evaluation to the user's callback, which may keep or modify the model."""
@@ -360,8 +361,10 @@ class Evaluator:
             self._spare = self._take_layers(snapshot)
             scratch = [target.copy_(flat) for target, flat in zip(self._spare, snapshot.layers[0])]
             worker0_score = self._score(self._build_model(scratch, snapshot.buffers[0]))
+            self._discard_features(snapshot)
         model, drift, drift_layers = self._average(snapshot, reuse=self.on_evaluation is None)
-        averaged_score = self._score(model)
+        metrics = self._measure(model)
+        averaged_score = metrics[self.run.task.score_name]
 
         # A batch's loss is recorded before its update. When several updates complete close together, the first
         # evaluation therefore includes all of their losses, and the following ones have none.
@@ -377,6 +380,7 @@ class Evaluator:
             drift=drift,
             drift_layers=drift_layers,
             averaging_seconds=averaging_seconds,
+            metrics=metrics,
         )
         return point, model
 
@@ -444,20 +448,31 @@ class Evaluator:
         return model
 
     def _score(self, model: nn.Module) -> float:
-        """Return a model's test score, or NaN on failure so that an evaluation error never loses a trained model."""
+        """Return a model's test score, or NaN on failure."""
+        with self._scoring() as batch_size:
+            return score(model, self.run.task, batch_size, self.run.plan.traits.has_state)
+        return math.nan
+
+    def _measure(self, model: nn.Module) -> dict[str, float]:
+        """Return all test metrics of a model, with NaN for those that a failure has left out."""
+        task = self.run.task
+        metrics = dict.fromkeys([task.score_name, "loss", *task.metrics], math.nan)
+        with self._scoring() as batch_size:
+            metrics.update(measure(model, task, batch_size, self.run.plan.traits.has_state))
+        if self.unscored and math.isnan(metrics[task.score_name]) and self.run.budget.target is not None:
+            self.run.budget.close()  # Without scores, the run cannot detect that it has reached the target.
+        return metrics
+
+    @contextmanager
+    def _scoring(self) -> Iterator[int]:
+        """Yield the test batch size, and record an exception in `unscored`, so that it never loses a trained model."""
         run = self.run
-        traits = run.plan.traits
-        batch_size = traits.eval_batch_size or eval_batch_size(
-            run.task, run.budget.batch_size // run.plan.micro_batches
-        )
+        training_size = run.budget.batch_size // run.plan.micro_batches
         try:
             with preserve_global_state([self._device]):
-                return score(model, run.task, batch_size, traits.has_state)
+                yield run.plan.traits.eval_batch_size or eval_batch_size(run.task, training_size)
         except Exception as error:
             self.unscored = self.unscored or f"{type(error).__name__}: {error}"
-            if run.budget.target is not None:
-                run.budget.close()  # Without scores, the run cannot detect that it has reached the target.
-            return math.nan
 
 
 def separate_weights(model: nn.Module) -> nn.Module:

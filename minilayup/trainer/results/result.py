@@ -40,13 +40,15 @@ class Point:
         samples: Training samples processed so far.
         updates: Updates applied so far.
         seconds: Time on the run's clock, plus ``averaging_seconds``.
-        loss: Mean training loss since the previous evaluation.
+        loss: Mean training loss since the previous evaluation. The test loss is ``metrics["loss"]``.
         score: Test accuracy of the averaged model, or its test loss if the task defines no accuracy.
         score_worker0: The same metric for worker 0's replica. NaN with ``score_worker0=False``.
         drift: Mean squared distance of the replicas from the averaged model, divided by that model's squared norm.
         drift_layers: Drift of each layer.
         averaging_seconds: Time for the all-reduce that would form the averaged model if training stopped here. It is 0
             without ``link=``, and if the replicas are equal.
+        metrics: Test metrics of the averaged model by name: "accuracy" if the task defines it, "loss", and the task's
+            ``metrics``. A point that a release before 0.22 has stored has only the score.
     """
 
     samples: int
@@ -56,8 +58,27 @@ class Point:
     score: float
     score_worker0: float
     drift: float
-    drift_layers: tuple[float, ...]
+    drift_layers: tuple[float, ...] = field(repr=False)
     averaging_seconds: float = 0.0
+    metrics: dict[str, float] = field(default_factory=dict, hash=False)
+
+
+def load_point(saved: dict[str, Any], score_name: str) -> Point:
+    """Rebuild a point from the fields that a checkpoint or a JSON file has stored, where None stands for NaN."""
+
+    def restore(values: dict[str, Any]) -> dict[str, Any]:
+        return {name: math.nan if value is None else value for name, value in values.items()}
+
+    fields = restore(saved)
+    fields |= {name: math.inf for name in ("seconds", "averaging_seconds") if saved.get(name, 0) is None}
+    fields["drift_layers"] = tuple(saved["drift_layers"])
+    fields["metrics"] = restore(saved.get("metrics", {score_name: saved["score"]}))
+    return Point(**fields)
+
+
+def format_metrics(metrics: dict[str, float]) -> str:
+    """Format metrics as in "accuracy 81.2%, loss 0.5312"."""
+    return ", ".join(f"{name} {value:{'.1%' if name == 'accuracy' else '.4g'}}" for name, value in metrics.items())
 
 
 @dataclass
@@ -89,7 +110,7 @@ class Result:
         trace: The event trace. Empty with ``trace=False``.
         lost_workers: For each failed worker, the cause and the push-sum weight lost with it. The averaged model
             excludes these workers.
-        unscored: The evaluation error that made the scores NaN, or an empty string.
+        unscored: The first evaluation error that made a score or a named metric NaN, or an empty string.
         state: Function that builds the checkpoint for `save`.
         overflows: Number of batches whose float16 gradients overflowed, and whose remaining updates were skipped.
         unsaved: Why the final checkpoint was not written to ``save=``, or an empty string.
@@ -134,6 +155,11 @@ class Result:
     def score(self) -> float:
         """Final test accuracy of the averaged model, or its test loss if the task defines no accuracy."""
         return self.points[-1].score
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """Final test metrics of the averaged model by name, as in `Point`."""
+        return self.points[-1].metrics
 
     @property
     def perplexity(self) -> float:
@@ -233,19 +259,18 @@ class Result:
         return next((index for index in range(len(is_met)) if sum(is_met[index : index + hold]) == hold), None)
 
     def summary(self) -> str:
-        """Return a short report of the run: score, time, throughput, drift, staleness and any failures."""
+        """Return a short report of the run: metrics, time, throughput, drift, staleness and any failures."""
         last = self.points[-1]
-        score_format = ".1%" if self.metric == "accuracy" else ".4g"
         threads = "1 thread" if self.threads == 1 else f"{self.threads} threads"
         lines = [
-            f"{self.method} on {self.task}: test {self.metric} {last.score:{score_format}} (averaged model) "
-            f"after {self.samples:,} samples",
+            f"{self.method} on {self.task}: test {format_metrics({self.metric: last.score} | last.metrics)} "
+            f"(averaged model) after {self.samples:,} samples",
             f"  {self.seconds:.2f} {self.unit_label}, {self.samples_per_second:,.0f} samples/{self.unit_label}, "
             f"{threads}, {self.updates:,} updates",
         ]
 
         if self.workers > 1 and len(self.masses) > 1:
-            worker0 = f"worker 0 {self.metric} {last.score_worker0:{score_format}}, "
+            worker0 = f"worker 0 {format_metrics({self.metric: last.score_worker0})}, "
             worker0 *= self.settings.get("score_worker0", True)
             lines.append(f"  {worker0}mean drift {self.mean_drift:.2g}, {self.bytes_put / 1e6:,.1f} MB sent")
         if self.is_link_unused:
@@ -273,18 +298,27 @@ class Result:
             lines.append(f"  {self.lost} messages lost, {self.skipped} sends skipped")
         return "\n".join(lines)
 
-    def curve(self, x: str = "samples") -> tuple[list[float], list[float]]:
-        """Return the learning curve as (x values, test scores), where ``x`` is "samples", "updates" or "seconds"."""
-        choose("x", x, AXES)
-        return [float(getattr(point, x)) for point in self.points], [point.score for point in self.points]
+    def curve(self, x: str = "samples", metric: str | None = None) -> tuple[list[float], list[float]]:
+        """Return a learning curve as (x values, y values).
 
-    def plot(self, x: str = "samples", ax: Axes | None = None) -> Axes:
-        """Plot the test score against "samples", "updates" or "seconds", and return the Matplotlib axes."""
+        Args:
+            x: "samples", "updates" or "seconds".
+            metric: Name of a test metric, such as "loss". Default: the score. It is NaN where a resumed run lacked it.
+        """
+        choose("x", x, AXES)
+        positions = [float(getattr(point, x)) for point in self.points]
+        if metric is None:
+            return positions, [point.score for point in self.points]
+        choose("metric", metric, dict.fromkeys(name for point in self.points for name in point.metrics))
+        return positions, [point.metrics.get(metric, math.nan) for point in self.points]
+
+    def plot(self, x: str = "samples", ax: Axes | None = None, metric: str | None = None) -> Axes:
+        """Plot a `curve`, and return the Matplotlib axes."""
+        xs, ys = self.curve(x, metric)
         ax = ax or plt.subplots()[1]
-        xs, ys = self.curve(x)
         ax.plot(xs, ys, marker="o", label=self.method)
         ax.set_xlabel(f"{x} ({self.unit_label})" if x == "seconds" else x)
-        ax.set_ylabel(f"test {self.metric}")
+        ax.set_ylabel(f"test {metric or self.metric}", parse_math=False)
         return ax
 
     def staleness(self) -> Counter[int]:
@@ -305,20 +339,13 @@ class Result:
     @classmethod
     def from_dict(cls, plain: dict[str, Any]) -> Result:
         """Rebuild a result from the output of `to_dict`. It has no model weights and no trace events."""
-        points = []
-        for saved in plain["points"]:
-            values: dict[str, Any] = {name: math.nan if value is None else value for name, value in saved.items()}
-            values["drift_layers"] = tuple(saved["drift_layers"])
-            values |= {name: math.inf for name in ("seconds", "averaging_seconds") if saved.get(name, 0) is None}
-            points.append(Point(**values))
-
         trace = Trace(plain["threads"], plain["trace"]["layers"], on=plain["trace"]["on"])
         trace.load(plain["trace"]["programs"])
 
         arguments = {name: value for name, value in plain.items() if name not in ("staleness", "unit_label")}
         arguments.update(
             seconds=math.inf if plain["seconds"] is None else plain["seconds"],
-            points=points,
+            points=[load_point(saved, plain["metric"]) for saved in plain["points"]],
             trace=trace,
             lost_workers={int(worker): cause for worker, cause in plain["lost_workers"].items()},
             model=MissingModel(),

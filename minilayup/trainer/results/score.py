@@ -1,8 +1,9 @@
 """Evaluation of a model on the test set, in a loader's batches or in batches that fit wherever training fits."""
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -11,7 +12,7 @@ from torch import Tensor, nn
 from ...data.batches import count_samples, describe_batch, to_device
 from ...errors import ArgumentError, warn
 from ...task import Task
-from ...weights.modes import get_modes, set_modes
+from ...weights.modes import call_train
 from ...weights.replica import device_of
 
 BUILTIN_EVAL_BATCH_SIZE = 500
@@ -81,22 +82,35 @@ def _count_prebatched(batch: Any) -> int:
 def score(model: nn.Module, task: Task, size: int, has_state: bool = False) -> float:
     """Compute a model's test accuracy, or its test loss if the task defines no accuracy.
 
-    The model runs in evaluation mode on the batches of `split_test_set`. Each batch is weighted by its size. A model
-    that ``has_state`` may carry one hidden state per sample from training, so its batches have exactly ``size``
-    samples. If it cannot score the smaller last batch, it gets the usual batches. If that fails too, the last batch is
-    left out.
+    The model runs in evaluation mode on the batches of `fit_batches`. Each batch is weighted by its size.
+    """
+    return fit_batches(partial(_score_batches, model, task), task, size, has_state, is_valid=math.isfinite)
+
+
+def fit_batches[T](
+    compute: Callable[[Sequence[Tensor]], T],
+    task: Task,
+    size: int,
+    has_state: bool,
+    is_valid: Callable[[T], bool] = lambda _: True,
+) -> T:
+    """Call a function with the batches of `split_test_set`, and return its result.
+
+    A model that ``has_state`` may carry one hidden state per sample from training, so its batches have exactly ``size``
+    samples. If the smaller last batch gives an error or an invalid result, the function gets the usual batches. If that
+    fails too, the last batch is left out.
     """
     batches = split_test_set(task, size, is_exact=has_state)
     has_remainder = has_state and not task.test._batch_sizes and len(batches[-1]) < len(batches[0])
     if not has_remainder:
-        return _score_batches(model, task, batches)
+        return compute(batches)
 
     for candidate in (batches, split_test_set(task, size)):
         with suppress(Exception):  # An error that the batch size does not cause is raised below.
-            if math.isfinite(value := _score_batches(model, task, candidate)):
+            if is_valid(value := compute(candidate)):
                 return value
-    value = _score_batches(model, task, batches[:-1])
-    if math.isfinite(value):
+    value = compute(batches[:-1])
+    if is_valid(value):
         warn(f"The scores leave out the last {len(batches[-1])} test samples. The model needs batches of {size}.")
     return value
 
@@ -126,22 +140,26 @@ def _has_non_finite_loss(task: Task, model: nn.Module, batch: Any) -> bool:
 
 @contextmanager
 def eval_mode(model: nn.Module) -> Iterator[None]:
-    """Switch a model to evaluation mode, and restore each submodule's previous mode on exit."""
-    modes = get_modes(model)
+    """Switch a model to evaluation mode, and back to training mode on exit."""
     model.eval()
     try:
         yield
     finally:
-        set_modes(modes)
+        call_train(model)
 
 
 def score_batch(task: Task, model: nn.Module, data: Any) -> float:
     """Compute the accuracy on one batch, or the loss if the task defines no accuracy. Either can be NaN, as for 0/0.
 
     Raises:
-        ArgumentError: If the accuracy is an integer tensor or lies outside [0, 1].
+        ArgumentError: If the value is not one number, or an accuracy is an integer tensor or lies outside [0, 1].
     """
     value = call_metric(task.accuracy or task.loss, model, data)
+    if isinstance(value, (Mapping, tuple, list)) or (isinstance(value, Tensor) and value.numel() != 1):
+        raise ArgumentError(
+            f"{task.score_name}(module, batch) returned {describe_batch(value)} for a test batch. Return one number, "
+            "the mean over the batch. Name any further metrics in Task(metrics=...)."
+        )
     is_count = isinstance(value, Tensor) and not value.is_floating_point()
     if task.accuracy is not None and (is_count or float(value) < 0 or float(value) > 1):
         raise ArgumentError(

@@ -113,7 +113,8 @@ def test_command_line_run_is_read_without_further_arguments(path, monkeypatch):
     outputs = [CliRunner().invoke(app, command.split()) for command in (train, f"resume {path} --samples 0")]
     first, second = (next(line for line in output.stdout.splitlines() if "averaged" in line) for output in outputs)
     assert first == second
-    assert f"{read_without_training(path, task=None).score:.1%} (averaged model) after 256 samples" in first
+    metrics = read_without_training(path, task=None).metrics
+    assert f"{metrics['accuracy']:.1%}, loss {metrics['loss']:.4g} (averaged model) after 256 samples" in first
 
     manual = (Path(__file__).parents[3] / "docs/multi-node.md").read_text(encoding="utf-8")
     monkeypatch.chdir(path.parent)

@@ -3,6 +3,7 @@
 import gc
 import json
 import math
+import re
 import weakref
 from dataclasses import replace
 from functools import partial
@@ -85,7 +86,7 @@ def test_unknown_axis_is_rejected() -> None:
 def test_summary_labels_each_number() -> None:
     summary = train(lu.LayUp(2)).summary()
     assert "LayUp() on toy: test accuracy" in summary
-    assert "% (averaged model) after 96 samples" in summary
+    assert re.search(r"%, loss [\d.]+ \(averaged model\) after 96 samples", summary)
     assert "samples/virtual s" in summary
     assert "2 threads, 12 updates" in summary
     assert "worker 0 accuracy" in summary
