@@ -58,7 +58,7 @@ class Epoch:
             return
         before_start()
         self._check.observe_backward()
-        for index, batch in self._batches.load(self._finish_steps_before):
+        for index, batch in self._batches.load(self._finish_steps_before, self._count_steps):
             self._latest = (index - index % self._accumulation + self._accumulation, self._count_steps())
             yield index, batch
             if self._has_ended():

@@ -16,7 +16,7 @@ from typing import Any
 from ..errors import ArgumentError, positive_int, warn
 from .batch_list import BatchList
 from .epoch_claims import Claim, claim_batches, duplicate_claims
-from .loader_parts import LoaderParts, get_length
+from .loader_parts import LoaderParts
 from .paused_epoch import PausedEpoch, get_paused, set_paused
 lazy from .peer_group import PeerGroup
 
@@ -24,10 +24,11 @@ Items = Iterator[tuple[int, Any]]  # Batches with their indices.
 
 UNLIMITED = sys.maxsize  # The length of a loader that has none, and the default of stop=.
 NOT_SHARED = (
-    "Each rank trains on its own batches, so the ranks wait for a straggler at the end of the context. To share them, "
-    "the ranks need datasets of equal lengths, a sampler that has a length and declares its rank, as a "
-    "DistributedSampler does, and a DataLoader that has no load_state_dict and restarts in each epoch. "
-    "Otherwise pass range(steps) to context.enumerate, and fetch each batch in the loop."
+    "Each rank trains on its own batches, so the ranks wait for a straggler at the end of the context. {reason} "
+    "To share the steps with any loader, pass range(steps) to context.enumerate, and fetch each batch in the loop."
+)
+BYPASSED = (
+    "This {name} has not started a new pass of its DataLoader in this process. Use a wrapper that does so in __iter__."
 )
 CHANGED_COUNT = (
     "This {name} has yielded {comparison} items than its sampler had batches for this rank. If the ranks share their "
@@ -68,7 +69,10 @@ class EpochBatches:
             self._stop = stop + -stop % self.accumulation  # Rounded up to the end of a step.
         self.end = max(self.start, min(self._stop, self._length))
 
-        self._is_shard = group.world_size > 1 and self._parts.is_shard(group.rank, group.world_size)
+        self._obstacle = self._parts.find_obstacle(group.rank, group.world_size)  # Why the batches are not shared.
+        self._is_shard = group.world_size > 1 and self._obstacle is None
+        self._count_steps: Callable[[], int]  # Set by `load`.
+        self._earlier_steps: dict[int, int] = {}  # Each rank's optimizer steps before these batches.
         self._epochs: list[list[int]] = []  # See `PausedEpoch.epochs`.
         self._paused: PausedEpoch | None = None  # The epoch that these batches continue.
         self._shards: dict[int, BatchList] | None = None  # Set if the ranks share their batches.
@@ -97,8 +101,14 @@ class EpochBatches:
             )
         self._check_order()
 
-    def load(self, before_batch: Callable[[int], None]) -> Items:
-        """Yield the batches, and call a function with each later index before loading it. This is a collective."""
+    def load(self, before_batch: Callable[[int], None], count_steps: Callable[[], int]) -> Items:
+        """Yield the batches. This is a collective.
+
+        Args:
+            before_batch: Called with each later index before its batch is loaded.
+            count_steps: Returns the number of optimizer steps that this rank has made.
+        """
+        self._count_steps = count_steps
         self.check_start()
         self._epochs.append(self._parts.get_epochs())
         paused = get_paused(self._parts, self.start)
@@ -123,7 +133,7 @@ class EpochBatches:
             with self._lock:
                 if not self._has_exchanged:  # This rank has no batches to offer, or its loader has not asked for any.
                     self._is_bypassed = self._is_shard and self._paused is None
-                    self._share(None)
+                    self._share(None, self._obstacle or BYPASSED.format(name=self._name))
             yield from self._load_claimed(items, before_batch) if self._shards else self._load_own(items, before_batch)
         except Exception:
             self._raise_sampler_error()  # A wrapper may fail because the sampler's replacement has ended early.
@@ -189,7 +199,7 @@ class EpochBatches:
             own = None if order is None else self._list_batches(order)
             with self._lock:
                 if not self._has_exchanged:
-                    self._share(own, can_load=self._is_shard)
+                    self._share(own, self._obstacle)
             if self._shards is not None:
                 yield from (self._shards[rank][index] for index, rank in self._claims_to_load)
             elif own is not None:
@@ -230,7 +240,9 @@ class EpochBatches:
             "whether the loader is a range": isinstance(self._parts.loader, range),
             "whether they continue a shared epoch": bool(self._paused and self._paused.shards),
         }
-        reports = self._group.gather("begin an epoch", {**options, "length": self._length, "offer": offer})
+        own = {"length": self._length, "steps": self._count_steps(), "offer": offer}
+        reports = self._group.gather("begin an epoch", options | own)
+        self._earlier_steps = {rank: report["steps"] for rank, report in reports.items()}
         for name in options:
             if len(set(values := [report[name] for report in reports.values()])) > 1:
                 raise ArgumentError(
@@ -239,17 +251,20 @@ class EpochBatches:
                 )
         return reports
 
-    def _share(self, own: BatchList | None, can_load: bool = False) -> None:
-        """Exchange the lists, and share the batches if every rank can load those of the others."""
-        offer: dict[str, Any] | None = None
-        if can_load:
-            offer = {"samples": get_length(self._parts.data_loader.dataset)}
+    def _share(self, own: BatchList | None, obstacle: str | None) -> None:
+        """Exchange the lists, and share the batches unless a rank has a reason why it cannot load the others'."""
+        if self._group.world_size == 1:
+            self._has_exchanged = True
+            return
+        offer: dict[str, Any] = {"obstacle": obstacle}
+        if obstacle is None:
+            offer["samples"] = len(self._parts.data_loader.dataset)
             if own is not None:
                 offer["batches"] = (own.data, own.offsets)
         reports = self._exchange(offer)
         offers = {rank: report["offer"] for rank, report in reports.items()}
-        sizes = {None if each is None else each["samples"] for each in offers.values()}
-        can_share = len(sizes) == 1 and None not in sizes
+        self._obstacle = obstacle or _find_obstacle(offers)
+        can_share = self._obstacle is None
 
         if self._paused and self._paused.shards:
             if not can_share:
@@ -272,13 +287,19 @@ class EpochBatches:
 
     def _claim(self, lengths: dict[int, int]) -> Iterator[Claim]:
         self.end = max(self.start, min(self._stop, max(lengths.values())))
-        return claim_batches(self._group, lengths, range(self.start, self.end, self.accumulation))
+        return claim_batches(self._group, lengths, range(self.start, self.end, self.accumulation), self._count_finished)
+
+    def _count_finished(self, rank: int) -> int:
+        steps = self._count_steps() if rank == self._group.rank else self._group.peer_steps[rank]
+        return max(0, steps - self._earlier_steps[rank])  # A rank announces a loaded count only with its next step.
 
     # Loading
 
     def _load_claimed(self, items: Items, before_batch: Callable[[int], None]) -> Items:
         if missing := set(range(self._group.world_size)).difference(self._shards or ()):
             warn(f"Rank {min(missing)} was lost before it had listed its batches, so this epoch skips them.")
+        # Every loader has now prefetched. A rank whose workers start first would otherwise seem to be the faster one.
+        self._group.gather("train on its first batch", None)
         for index, _ in self._claims_to_train:
             before_batch(index)
             if (item := next(items, None)) is None:
@@ -296,8 +317,8 @@ class EpochBatches:
         self._raise_sampler_error()
 
     def _load_own(self, items: Items, before_batch: Callable[[int], None]) -> Items:
-        if self._group.world_size > 1:
-            _warn_once(NOT_SHARED)
+        if self._group.world_size > 1 and self._paused is None:  # Otherwise the epoch's first part has warned.
+            _warn_once(NOT_SHARED.format(reason=self._obstacle))
         self._items = items
         end = self.start
         for index, batch in dropwhile(lambda item: item[0] < self.start, items):
@@ -331,3 +352,14 @@ class EpochBatches:
                 f"start= and stop= need an exact len(loader), but a loader of length {length} has {comparison} batches "
                 "than that in this epoch. Correct its __len__, or remove both options."
             )
+
+
+def _find_obstacle(offers: dict[int, dict[str, Any]]) -> str | None:
+    """Return why the ranks cannot share their batches, or None if they can."""
+    for rank, offer in offers.items():
+        if offer["obstacle"] is not None:
+            return f"The cause is on rank {rank}. {offer['obstacle']}"
+    sizes = [offer["samples"] for offer in offers.values()]
+    if len(set(sizes)) > 1:
+        return f"The ranks' datasets differ in length ({', '.join(map(str, sizes))}). Give each rank the whole dataset."
+    return None

@@ -5,7 +5,7 @@ import inspect
 import os
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import contextmanager
-from itertools import takewhile
+from itertools import product, takewhile
 from typing import Any
 
 from torch import Tensor, nn
@@ -42,6 +42,7 @@ class LoaderParts:
         self.loader = loader
         parts = _list_nested(loader, Iterable, is_leaf=_is_data_loader)
         data_loaders = list(filter(_is_data_loader, parts))
+        self._data_loader_count = len(data_loaders)
         self.data_loader: Any = data_loaders[0] if len(data_loaders) == 1 else None
         self.length = get_length(loader if isinstance(loader, Sized) else self.data_loader)
         self.sources = [part for part in data_loaders or parts if type(part).__weakrefoffset__]
@@ -50,7 +51,8 @@ class LoaderParts:
         self.samplers = [sampler for each in data_loaders for sampler in _list_samplers(each)]
         streams = [each.dataset for each in data_loaders if isinstance(each.dataset, IterableDataset)]
         # Accelerate's wrapper always has that method, but its __class__ is that of the loader that implements it.
-        self.has_position = any(hasattr(part.__class__, "load_state_dict") for part in parts + streams)
+        self._resumable = [part.__class__ for part in parts + streams if hasattr(part.__class__, "load_state_dict")]
+        self.has_position = bool(self._resumable)
 
     @property
     def can_list(self) -> bool:
@@ -62,14 +64,49 @@ class LoaderParts:
         """Whether the loader certainly yields one item for each batch of the sampler."""
         return self.loader is self.data_loader and type(self.loader).__iter__ is DataLoader.__iter__
 
-    def is_shard(self, rank: int, ranks: int) -> bool:
-        """Return whether a sampler declares a rank and a number of ranks, and no wrapper declares another length."""
-        if not self.can_list or self.length not in (None, get_length(self.sampler)):
-            return False
-        return any(
-            rank in _get_integers(sampler, RANK_NAMES) and ranks in _get_integers(sampler, WORLD_SIZE_NAMES)
+    def find_obstacle(self, rank: int, ranks: int) -> str | None:
+        """Return why the loader is not a shard whose batches other ranks can load, with any remedy, or else None."""
+        name = type(self.loader).__name__
+        if self._data_loader_count > 1:
+            return f"This {name} holds {self._data_loader_count} DataLoaders instead of one."
+        if self.data_loader is None and isinstance(self.loader, Iterator):
+            return (
+                f"This {name} object is an iterator in which no DataLoader can be found. Pass the DataLoader without "
+                "enumerate(), zip() or iter() around it, as in context.enumerate(tqdm(loader))."
+            )
+        if self.data_loader is None:
+            return f"No DataLoader can be found in this {name}. If it wraps one, keep that in an ordinary attribute."
+
+        dataset = self.data_loader.dataset
+        if isinstance(dataset, IterableDataset):
+            return f"{type(dataset).__name__} is an IterableDataset, which cannot load another rank's samples by index."
+        if self.has_position:
+            return f"{self._resumable[0].__name__} has load_state_dict, and sharing would make its position wrong."
+        if get_length(dataset) is None:
+            return f"The dataset ({type(dataset).__name__}) has no length by which to compare it with the other ranks'."
+
+        sampler_names = " around ".join(type(sampler).__name__ for sampler in self.samplers)
+        if (batches := get_length(self.sampler)) is None:
+            return f"The sampler ({sampler_names}) has no length, so its batches cannot be listed."
+        if self.length not in (None, batches):
+            return f"This {name} has the length {self.length}, but its sampler has {batches} batches."
+        shards = [
+            shard
             for sampler in self.samplers
-        )
+            for shard in product(_get_integers(sampler, RANK_NAMES), _get_integers(sampler, WORLD_SIZE_NAMES))
+        ]
+        if not shards:
+            return (
+                f"The sampler ({sampler_names}) does not have both of the attributes rank and num_replicas. Use a "
+                "DistributedSampler over the whole dataset, or add them to a sampler that selects a shard of it."
+            )
+        if (rank, ranks) not in shards:
+            declared_rank, declared_ranks = shards[0]
+            return (
+                f"The sampler ({sampler_names}) declares rank {declared_rank} of {declared_ranks}, but the process is "
+                f"rank {rank} of {ranks}. Give the sampler the process's values."
+            )
+        return None
 
     def get_epochs(self) -> list[int]:
         """Return the values that ``set_epoch`` has given the samplers."""

@@ -438,7 +438,7 @@ def run_resumable(straggler):
     assert collect(loader, straggler, stop=8) == plain[:8]
     assert loader.state_dict() == 8
     for resumed in (loader, make(), make(8)):
-        assert collect(resumed, straggler, start=8) == plain[8:]
+        assert collect(resumed, straggler, start=8, stop=20) == plain[8:]
     assert collect(make(8), straggler) == list(enumerate(make(8)))
 
     sampler = ResumableSampler(data, *get_shard())
@@ -448,7 +448,7 @@ def run_resumable(straggler):
             collect(load(data, sampler))
     for resumed in (make(4), Ahead(make(8)), load(data, sampler)):
         with pytest.raises(lu.ArgumentError, match="start="), lu.layup(*make_parts()) as context:
-            next(context.enumerate(resumed, start=8))
+            next(context.enumerate(resumed, start=8, stop=20))
     return True
 
 
@@ -468,7 +468,7 @@ class NominalLength(DistributedSampler):
 
 def test_endless_sampler_with_a_length_is_not_listed_forever():
     with pytest.raises(lu.ArgumentError, match=r"has not ended.*range\(steps\)"):
-        collect(load(range(8), NominalLength(range(8), 1, 0)), start=1)
+        collect(load(range(8), NominalLength(range(8), 1, 0)), start=1, stop=4)
 
 
 # Continuing an epoch
@@ -490,7 +490,7 @@ def run_parts_of_two_epochs(straggler):
 
     collect(loader, straggler, stop=8)
     loader.sampler.set_epoch(1)
-    return [*reports, (collect(loader, straggler, start=8), list(enumerate(loader))[8:])]
+    return [*reports, (collect(loader, straggler, start=8, stop=20), list(enumerate(loader))[8:])]
 
 
 @pytest.mark.slow
@@ -503,7 +503,7 @@ def test_unfinished_epoch_does_not_affect_another_one(ranks, straggler):
 
 def test_epoch_continues_with_the_batch_before_which_the_loop_has_left():
     loader = DataLoader(range(20), shuffle=True, collate_fn=collate)
-    seen = collect(loader, until=7) + collect(loader, start=7)
+    seen = collect(loader, until=7) + collect(loader, start=7, stop=20)
     assert [index for index, _ in seen] == sorted(sample for _, (sample,) in seen) == list(range(20))
 
 
@@ -528,7 +528,7 @@ def test_contexts_draw_the_random_numbers_of_a_plain_loop():
 
 def test_resumed_loader_does_not_load_the_batches_that_it_skips():
     loaded = []
-    collect(DataLoader(range(20), collate_fn=loaded.extend), start=15)
+    collect(DataLoader(range(20), collate_fn=loaded.extend), start=15, stop=20)
     assert loaded == list(range(15, 20))
 
 
@@ -537,7 +537,7 @@ def test_start_is_rejected_for_an_order_that_is_certainly_another(kind):
     loader = (SHARED | OWN)[kind](range(20))
     collect(loader, stop=4)
     with pytest.raises(lu.ArgumentError, match="draws another order"):
-        collect(Ahead(copy.deepcopy(loader)), start=4)
+        collect(Ahead(copy.deepcopy(loader)), start=4, stop=10)
 
 
 def test_epoch_continues_if_the_loop_seeds_a_lazy_sampler_again():
@@ -562,15 +562,15 @@ def test_set_epoch_takes_effect_between_two_calls_in_one_context():
     with lu.layup(*make_parts()) as context:
         list(context.enumerate(loader, stop=5))
         loader.sampler.set_epoch(1)
-        assert list(context.enumerate(loader, start=5)) == list(enumerate(loader))[5:]
+        assert list(context.enumerate(loader, start=5, stop=10)) == list(enumerate(loader))[5:]
 
 
 def test_epoch_whose_iterator_was_freed_is_not_continued_in_another_order():
     loaders = [Stream(range(20)) for _ in range(MAX_ITERATORS + 1)]
     first_parts = [collect(loader, stop=10) for loader in loaders]
     with pytest.raises(lu.ArgumentError, match="paused at a time"):
-        collect(loaders[0], start=10)
-    assert sorted(item for _, item in first_parts[1] + collect(loaders[1], start=10)) == list(range(20))
+        collect(loaders[0], start=10, stop=20)
+    assert sorted(item for _, item in first_parts[1] + collect(loaders[1], start=10, stop=20)) == list(range(20))
 
 
 def count_abandoned_loaders():

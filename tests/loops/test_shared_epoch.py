@@ -272,8 +272,9 @@ def test_rank_trains_on_its_own_batches_once_unless_they_are_a_shard_or_a_range(
         for report in reports:
             assert report["seen"] == [(index, item, index) for index, item in enumerate(report["own"])], name
             assert report["calls"] == report["position"] == longest, name
-    for [message] in messages:
-        assert "range(steps)" in message
+    for texts in messages:
+        assert texts
+        assert all("range(steps)" in text for text in texts)
 
     assert Counter(index for report in steps for index, _, _ in report["seen"]) == dict.fromkeys(range(BATCHES), ranks)
     assert len(steps[straggler]["seen"]) < BATCHES / 2
@@ -347,7 +348,7 @@ def run_parts(straggler):
     loader = LOADERS["plain"](get_dataset(), DistributedSampler(get_dataset()))
     exact = [run_epoch(loader, straggler, stop=17), run_epoch(loader, straggler, start=17, stop=1000)]
     first = run_epoch(loader, straggler, leave=lambda index: index >= 17)
-    broken = [first, run_epoch(loader, straggler, start=first["position"])]
+    broken = [first, run_epoch(loader, straggler, start=first["position"], stop=BATCHES)]
     bar = tqdm(loader, file=StringIO())
     with_bar = [run_epoch(bar, straggler)]
     return {"ddp": list(enumerate(loader)), "exact": exact, "broken": broken, "bar": with_bar, "shown": bar.n}
@@ -437,7 +438,10 @@ def call_unequally(make_options):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("make_options", "message"),
-    [(lambda rank: [{}] * (1 + rank), "equally often"), (lambda rank: [{"start": rank}], "differ in start= (0, 1)")],
+    [
+        (lambda rank: [{}] * (1 + rank), "equally often"),
+        (lambda rank: [{"start": rank, "stop": 4}], "differ in start= (0, 1)"),
+    ],
 )
 def test_ranks_that_call_differently_get_an_error_instead_of_hanging(make_options, message):
     assert [message in error for error in lu.launch(call_unequally, 2, make_options)] == [True, True]
@@ -531,12 +535,12 @@ def test_one_rank_equals_a_plain_loop(is_distributed, accumulation, steps_last, 
 @pytest.mark.parametrize(
     ("loader", "options", "message"),
     [
-        (iter(range(8)), {"start": 2}, "can restart"),
-        (DataLoader(range(8), shuffle=True), {"start": 2}, "RandomSampler now draws another order"),
+        (iter(range(8)), {"start": 2, "stop": 8}, "can restart"),
+        (DataLoader(range(8), shuffle=True), {"start": 2, "stop": 8}, "RandomSampler now draws another order"),
         (range(8), {"on_step": 3}, "not a function"),
         (range(8), {"accumulation": 0}, "accumulation"),
-        (range(8), {"start": 9}, "start=9"),
-        (range(8), {"start": 3, "accumulation": 2}, "start=3"),
+        (range(8), {"start": 9, "stop": 9}, "start=9 does not begin"),
+        (range(8), {"start": 3, "stop": 8, "accumulation": 2}, "start=3 does not begin"),
         (range(8), {"stop": -1}, "stop"),
     ],
 )
@@ -547,7 +551,7 @@ def test_bad_arguments_are_rejected_by_the_call(loader, options, message):
 
 def test_context_must_be_open():
     with lu.layup(*make_parts()) as context:
-        assert list(context.enumerate([])) == list(context.enumerate(range(4), start=4)) == []
-        assert len(context.enumerate(range(9), start=2)) == 7
+        assert list(context.enumerate([])) == list(context.enumerate(range(4), start=4, stop=4)) == []
+        assert len(context.enumerate(range(9), start=2, stop=9)) == 7
     with pytest.raises(lu.ArgumentError, match="open context"):
         context.enumerate(range(4))

@@ -7,7 +7,7 @@ and repeats only numbers that no rank has announced yet.
 
 import struct
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from .mesh import Mesh
@@ -26,13 +26,14 @@ class Counter:
         next: The lowest number that has not been granted, as far as this rank has been told.
         granted: This rank's numbers that it has yet to use.
         asked: The rank that must answer each of this rank's open claims.
-        has_time: Whether the end is so far away that the other ranks will not have to wait for numbers claimed ahead.
+        can_claim_ahead: Whether this rank may have `AHEAD` more numbers, and the end is so far away that the other
+            ranks will not have to wait for them.
     """
 
     next: int = 0
     granted: deque[int] = field(default_factory=deque)
     asked: list[int] = field(default_factory=list)
-    has_time: bool = False
+    can_claim_ahead: bool = False
 
 
 class SharedCounters:
@@ -45,25 +46,37 @@ class SharedCounters:
         mesh.on[FrameType.CLAIM] = self._on_claim
         mesh.on[FrameType.GRANT] = self._on_grant
 
-    def claim(self, total: int) -> Iterator[int]:
-        """Return this rank's share of ``range(total)``. The n-th calls of all ranks use the same counter."""
+    def claim(self, total: int, get_limit: Callable[[], int]) -> Iterator[int]:
+        """Return this rank's share of ``range(total)``. The n-th calls of all ranks use the same counter.
+
+        Args:
+            total: The number at which the counter ends.
+            get_limit: Returns how many numbers this rank may claim in all. Its iterator ends when it has that many, so
+                the ranks' lowest limits must add up to at least ``total``.
+        """
         self._key += 1
-        return self._claim(self._key, total)
+        return self._claim(self._key, total, get_limit)
 
     def claim_ahead(self) -> None:
         """Claim the next numbers without waiting. That costs least together with the other messages of a step."""
         with self._mesh.changed:
-            if self._counters[self._key].has_time:
+            if self._counters[self._key].can_claim_ahead:
                 self._ask(self._key, AHEAD)
 
-    def _claim(self, key: int, total: int) -> Iterator[int]:
+    def _claim(self, key: int, total: int, get_limit: Callable[[], int]) -> Iterator[int]:
         number = -1
+        taken = 0
         while number < total - 1:
             with self._mesh.changed:
                 counter = self._counters[key]
+                if taken >= get_limit() and not counter.granted and not counter.asked:
+                    counter.can_claim_ahead = False
+                    return
                 self._mesh.wait(lambda: self._ask(key, 1))
                 previous, number = number, counter.granted.popleft()
-                counter.has_time = number + (1 + AHEAD) * (number - previous) < total
+                taken += 1
+                has_time = number + (1 + AHEAD) * (number - previous) < total
+                counter.can_claim_ahead = has_time and taken + AHEAD <= get_limit()
             if number < total:
                 yield number
 
