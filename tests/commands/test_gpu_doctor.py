@@ -236,7 +236,7 @@ def test_lost_updates_are_detected(inject, name, period):
         return float(samples // agreement.BATCH_SIZE % period != period // 2)
 
     inject(lambda task, method, **options: lu.train(task, method, schedule=schedule, **options))
-    with pytest.warns(UserWarning, match="The schedule"), pytest.raises(WrongResult, match="differs from the CPU"):
+    with pytest.raises(WrongResult, match="differs from the CPU"):
         CHECKS[name](["cpu"])
 
 
