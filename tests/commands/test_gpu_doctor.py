@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import doctor_faults as faults
 import pytest
 import torch
+from common import warns_if
 from forked import Forked
 from torch.utils._pytree import tree_map_only
 from typer.testing import CliRunner
@@ -236,7 +237,7 @@ def test_lost_updates_are_detected(inject, name, period):
         return float(samples // agreement.BATCH_SIZE % period != period // 2)
 
     inject(lambda task, method, **options: lu.train(task, method, schedule=schedule, **options))
-    with pytest.raises(WrongResult, match="differs from the CPU"):
+    with warns_if(period == 1, "The schedule keeps"), pytest.raises(WrongResult, match="differs from the CPU"):
         CHECKS[name](["cpu"])
 
 
