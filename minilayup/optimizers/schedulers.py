@@ -250,10 +250,10 @@ def create_scheduler(factory: Any, optimizer: Optimizer, total_steps: int | None
 def takes_steps(factory: Any) -> bool:
     """Return whether ``scheduler=`` asks for the run's number of steps, so that its schedule fits any unit.
 
-    An argument with a default does not receive that number, and one with a name such as ``epochs`` implies a unit.
+    An argument with a default does not receive that number, and one with a name such as ``epochs`` asks for another.
     """
     argument = _find_length_argument(factory)
-    return argument is not None and argument.name in LENGTH_ARGUMENTS
+    return argument is not None and "epoch" not in argument.name
 
 
 def _find_length_argument(factory: Any) -> inspect.Parameter | None:

@@ -115,7 +115,7 @@ def resolve_scheduler_interval(task: Task, scheduler: Any, scheduler_every: int 
     if scheduler_every is None:
         if scheduler is not None and not takes_steps(scheduler):
             raise ArgumentError(
-                "scheduler= has no required argument named 'steps', so it is not known whether it counts epochs or "
+                "scheduler= is not a function of (optimizer, steps), so it is not known whether it counts epochs or "
                 "steps. Pass scheduler_every='epoch' to step it after each epoch, scheduler_every='step' to step it "
                 "after one batch per replica, or the number of samples between two of its steps."
             )

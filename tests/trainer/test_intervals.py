@@ -81,7 +81,7 @@ def test_scheduler_of_two_replicas_matches_one_large_batch(unit):
 @pytest.mark.parametrize(
     "scheduler",
     [
-        lambda optimizer, steps: CosineAnnealingLR(optimizer, steps),
+        lambda optimizer, total: CosineAnnealingLR(optimizer, total),
         lambda optimizer, *, steps: CosineAnnealingLR(optimizer, steps),
         CosineAnnealingLR,
     ],
