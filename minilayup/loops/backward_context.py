@@ -74,6 +74,7 @@ class BackwardContext(layerwise):
         super()._start(until)
         self._group.attach(self._replica, until)
         until.callback(disable_flattening(self._model))
+        self._checks.unexchanged = {p: name for name, p in self._model.named_parameters() if not p.requires_grad}
 
     def _create_replica(self, device: torch.device, constant: set[str]) -> Replica:
         check_untied(self._model)
@@ -81,7 +82,10 @@ class BackwardContext(layerwise):
         return Replica(self._model, group.rank, group.WRITERS, layers=self._layers, device=device, constant=constant)
 
     def _rebuild(self, mismatch: str) -> None:
-        raise ArgumentError(f"{mismatch} Inside lu.layup, all ranks must keep the same layers. {HOW_TO_CHANGE}")
+        raise ArgumentError(
+            f"{mismatch} Inside lu.layup, all ranks must keep the same layers. {HOW_TO_CHANGE} With update='step', "
+            "so can one that is frozen on entry."
+        )
 
     def _on_forward_start(self) -> None:
         super()._on_forward_start()

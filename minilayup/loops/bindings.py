@@ -15,6 +15,7 @@ HOW_TO_CHANGE = (  # The advice of `minilayup.layup` for a mismatch.
     "Exit the context, change the model on every rank and enter a new context. A parameter that is trainable on entry "
     "can be frozen and unfrozen inside."
 )
+NO_SLOT = "Parameter '{name}' was added or unfrozen."
 
 
 class InPlaceLayer(Layer):
@@ -45,6 +46,10 @@ class Binding(NamedTuple):
     def is_compatible(self) -> bool:
         """Whether the parameter still has the shape, dtype and device of its slot."""
         return is_compatible(self.slot, self.parameter) and self.parameter.device == self.slot.device
+
+    def describe_change(self) -> str:
+        """Return a sentence that says how the parameter differs from its slot."""
+        return f"Parameter '{self.name}' changed from {_describe(self.slot)} to {_describe(self.parameter)}."
 
 
 class ParameterState(NamedTuple):
@@ -154,9 +159,9 @@ def find_mismatch(model: nn.Module, bindings: dict[int, Binding]) -> str | None:
             continue
         binding = bindings.get(id(parameter))
         if binding is None:
-            return f"Parameter '{name}' was added or unfrozen."
+            return NO_SLOT.format(name=name)
         if not binding.is_compatible:
-            return f"Parameter '{name}' changed from {_describe(binding.slot)} to {_describe(parameter)}."
+            return binding.describe_change()
     return None
 
 

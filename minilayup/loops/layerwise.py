@@ -227,6 +227,9 @@ class layerwise(Context):
         self._add_grad_hooks()
         until.callback(self._remove_grad_hooks)
         self._gradients.clear()
+        stepped = {parameter for optimizer in self.optimizers for parameter in get_parameters(optimizer)}
+        for parameter in stepped.intersection(self._model.parameters()):
+            parameter.grad = None  # A frozen one's earlier gradient would look like one that step() should apply.
         until.callback(lambda: self._gradients.clear())  # `_rebuild` may replace the object.
         self._prepare_micro_batch()
         self._forward_hooks = ForwardHooks(
@@ -410,6 +413,7 @@ class layerwise(Context):
         """Stand in for the loop's ``optimizer.step()``: apply the gradients that are still in ``.grad``."""
         with torch.enable_grad():
             loss = closure and closure()
+        self._checks.check_frozen_grads(optimizer)
         self._checks.on_step(optimizer, self._bindings.has_assignments())
         if self._micro_batch:
             self._finish_step()

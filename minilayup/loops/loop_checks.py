@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
 from numbers import Real
-from typing import Any
+from typing import Any, cast
 from unittest.mock import patch
 
 import torch
@@ -31,6 +31,10 @@ OUTSIDE_MODEL = (
     "neither exchanges nor averages it. Pass every trained module to one context, as in "
     "lu.layup(nn.ModuleList([model, head]), ...), and make a separate tensor an nn.Parameter of one of them."
 )
+FROZEN_GRAD = (
+    "Parameter '{name}' has a .grad, but the context has found it frozen, and cannot apply that. To train it, use "
+    "{other_mode}requires_grad_(True) before you enter the context. Otherwise set its .grad to None."
+)
 SHARDED_OPTIMIZER = (
     "ZeroRedundancyOptimizer updates each parameter on one rank, and relies on DDP to average the gradients. Here each "
     "parameter learns from one rank's data only, and the job hangs if the ranks make different numbers of steps. "
@@ -54,6 +58,7 @@ class LoopChecks:
         other_mode: Text that precedes other advice, if the context has a better way.
         parameters: The parameters that the context trains.
         discarded: Those among them whose gradients it has freed, although none of its optimizers has them.
+        unexchanged: The name of each parameter that no optimizer may train, because the ranks do not exchange it.
     """
 
     model: nn.Module
@@ -64,6 +69,7 @@ class LoopChecks:
     other_mode: str = ""
     parameters: frozenset[Tensor] = frozenset()
     discarded: set[Tensor] = field(default_factory=set)
+    unexchanged: dict[Tensor, str] = field(default_factory=dict)
     _passes: int = 0  # Backward passes since the loop last called step().
     _total_passes: int = 0
     # The hyperparameters of each group after its optimizer's latest update, until the loop steps that optimizer.
@@ -157,8 +163,15 @@ class LoopChecks:
             f"Pass {self.other_mode}micro_batches={self.micro_batches + 1}, so that the whole update waits for step().",
         )
 
+    def check_frozen_grads(self, optimizer: Optimizer) -> None:
+        """Reject a step for a frozen parameter of the model that has a gradient, but is in no layer of the context."""
+        candidates = {p for p in get_parameters(optimizer) if not p.requires_grad and p.grad is not None}
+        for name, parameter in self.model.named_parameters() if candidates - self.parameters else ():
+            if parameter in candidates and parameter not in self.parameters and cast(Tensor, parameter.grad).any():
+                raise ArgumentError(FROZEN_GRAD.format(name=name, other_mode=self.other_mode))
+
     def on_frozen_grads(self) -> None:
-        """Report assigned gradients of parameters that the context does not train."""
+        """Report assigned gradients of parameters that the context does not train. Zeros matter for weight decay."""
         self._report(
             "frozen",
             "A frozen parameter has a .grad, which the context does not apply. To train that parameter, call "
@@ -229,6 +242,9 @@ class LoopChecks:
                     self._repeated.add(parameter)
                 self._unstepped[parameter] = self._total_passes
             return
+        for parameter in get_parameters(optimizer) if self.unexchanged else ():
+            if parameter in self.unexchanged and parameter.grad is not None:
+                raise ArgumentError(FROZEN_GRAD.format(name=self.unexchanged[parameter], other_mode=self.other_mode))
         if any(inner in self.optimizers for inner in get_inner_optimizers(optimizer)):
             return self._report(
                 "optimizer",

@@ -78,7 +78,9 @@ class StateGossip:
         state = self._find() if merges else {}
         unsigned = {kind for kind, _ in state} - self._signed
         # State without negative values is no copy of weights that have some, and may be a variance.
-        is_variance = bool(unsigned) and any(weight.real.lt(0).any() for weight in self._names if weight.requires_grad)
+        names = {name for _, name in state}  # The loop may freeze the weights before each step.
+        weights = (weight for weight, name in self._names.items() if weight.requires_grad or name in names)
+        is_variance = bool(unsigned) and any(weight.real.lt(0).any() for weight in weights)
         for key in state.keys() & merges:
             tensor = state[key]
             merge = merges[key].view(tensor.shape).to(tensor.device)

@@ -5,10 +5,10 @@ from contextlib import ExitStack
 from typing import Any
 
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from ..errors import ArgumentError
 from ..rules import Rule
-from ..weights.model_checks import check_model
 from .context import Context, Update
 from .loop_checks import get_parameters
 from .peer_group import PeerGroup
@@ -59,7 +59,8 @@ class StepContext(Context):
                 f"{name}= has no effect with update='step', which leaves the update to your loop. "
                 f"Remove it, and {ALTERNATIVES[name]} as in plain PyTorch."
             )
-        check_model(model, is_layerwise=False)
+        if any(map(is_lazy, (*model.parameters(), *model.buffers()))):  # The whole model may be frozen, though.
+            raise ArgumentError("The model has uninitialized lazy modules. Run one batch through it first.")
         super().__init__(model, _wrap_optimizers(model, optimizer))
         self._group = group
         self._state = state

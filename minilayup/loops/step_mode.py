@@ -17,6 +17,9 @@ the next ``step()``, so ranks that reload would keep passing such weights back t
 loop has replaced exploded weights, all ranks drop exploded merges for the rest of the context.
 
 The copy is divided into *buckets* of several layers, each of which is one `Layer` of a `Replica`, and one message.
+A parameter that is frozen on entry has an empty bucket of its own, which is neither copied nor sent. A rank fills that
+bucket when it is about to train the parameter, or when a peer that has done so sends it. The ranks therefore need not
+agree on the moment of unfreezing.
 
 Besides entry and exit, a rank waits in two places, both in ``step()``. It waits for the peer's reply, which the peer's
 network thread sends however slowly the peer trains. These waits take at most 5% of the time on average, and a single
@@ -39,7 +42,6 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack
 from functools import cache
-from itertools import repeat
 from typing import Any, cast
 from weakref import WeakSet
 
@@ -51,9 +53,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from ..errors import ArgumentError, warn
 from ..gossip import EXCHANGES
 from ..runtime.network.named_weights import get_weight_names, name_weights
-from ..weights.memory import count_bytes
+from ..weights.memory import Memory, count_bytes
 from ..weights.replica import Layer, Replica, trainable
-from .bindings import HOW_TO_CHANGE, find_mismatch
+from .bindings import HOW_TO_CHANGE, NO_SLOT, Binding, find_mismatch
 from .context import Update
 from .loop_checks import DDP_WRAPPER, OUTSIDE_MODEL, SHARDED_OPTIMIZER, get_parameters, observe_ddp
 from .loop_weights import LoopWeights, compute_norm
@@ -68,6 +70,7 @@ BUCKET_BYTES = 1 << 22
 # its own step has been averaged.
 WAIT_FRACTION = 0.05
 SAVED_ALLOWANCES = 4  # Reply times vary, so one step may use the share of this many steps if the others have not.
+NOT_EXCHANGED = f"It trains, but the ranks do not exchange it inside this context. {HOW_TO_CHANGE}"
 
 
 class StepMode:
@@ -103,7 +106,9 @@ class StepMode:
         self._running: set[Optimizer] = set()  # Optimizers whose step() has begun and not ended.
         self._stepped: WeakSet[Optimizer] = WeakSet()  # Optimizers whose next step() begins a new step.
         self._published: dict[Layer, bool] = {}  # Buckets to adopt, and whether they had merges when published.
-        self._trained = {parameter for parameter in model.parameters() if parameter.requires_grad}  # At any time.
+        self._trained: set[Tensor] = {p for p in model.parameters() if p.requires_grad}  # At any time.
+        self._reported: set[Tensor] = set()  # The parameters that `_report_unbound` has seen.
+        self._has_reported_outside = False
         self._previous_step = time.perf_counter()
         self._timeout = 0.0  # Seconds that this step may still wait for replies.
 
@@ -114,10 +119,15 @@ class StepMode:
         copy_common_memory(self._model, weights, self._group.mesh)
 
         # A user's exchange rule may treat each layer differently.
-        size = BUCKET_BYTES if type(self._group.method.exchange_rule()) in EXCHANGES.values() else 0
-        buckets = self._divide_parameters(layers, size)
+        self._has_builtin_rule = type(self._group.method.exchange_rule()) in EXCHANGES.values()
+        buckets = self._divide_parameters(layers, BUCKET_BYTES if self._has_builtin_rule else 0)
+        frozen = self._bind_frozen({parameter for _, parameters in buckets for parameter in parameters})
+        self._frozen = dict(enumerate(frozen, start=len(buckets)))  # By index, until their buckets are filled.
+        self._frozen_indices: dict[Tensor, int] = {item.parameter: index for index, item in self._frozen.items()}
         # The replica moves these aliases into its own memory. The model's parameters stay where they are.
         aliases = nn.ModuleList(nn.ParameterList(p.detach() for p in parameters) for _, parameters in buckets)
+        if self._has_builtin_rule:
+            aliases.extend(nn.ParameterList([item.slot.new_empty(0)]) for item in frozen)
         self._replica = Replica(aliases, self._group.rank, self._group.WRITERS, is_placed=True)
         names = {parameter: name for name, parameter in self._model.named_parameters()}
         for bucket, (name, parameters) in zip(self._replica.layers, buckets):
@@ -127,19 +137,56 @@ class StepMode:
 
         self._group.attach(self._replica, until, StepTransport)
         self._transport = cast(StepTransport, self._group.transport)
-        self._buckets: dict[Layer, LoopWeights] = {}
-        for bucket in self._replica.layers:
-            with self._transport.lock(bucket):
-                self._buckets[bucket] = LoopWeights(bucket, self._transport.baselines)
-                self._transport.set_baseline(bucket)
+        self._transport.before_merge = self._fill_bucket
+        self._buckets: dict[Layer, LoopWeights] = {}  # Those that are not empty.
+        for bucket in self._replica.layers[: len(buckets)]:
+            self._add_bucket(bucket)
+        bindings = [item for weights in self._buckets.values() for item in weights.bindings]
+        self._bindings = {id(item.parameter): item for item in bindings + frozen}
 
         self._until = until.enter_context(ExitStack())
         for optimizer in self._given:
             self._add_hooks(optimizer)
-        if self._buckets:  # The loop may compile optimizer.step().
+        if self._bindings:  # The loop may compile optimizer.step().
             until.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_any_step)))
         observe_ddp(torch.compiler.disable(self._check_wrapper), until)
         self._check_parameters()
+
+    def _bind_frozen(self, exchanged: set[nn.Parameter]) -> list[Binding]:
+        """Return the other parameters that can be trained, in the same order on all ranks. Their slots are one zero."""
+        if self._group.world_size == 1:
+            return []
+        names = get_weight_names(self._model)
+        return [
+            Binding(names[p], p, torch.zeros((), dtype=p.dtype, device=p.device).expand(p.shape))
+            for p in sorted(self._model.parameters(), key=names.__getitem__)
+            if p not in exchanged and p.numel() and (p.is_floating_point() or p.is_complex())
+        ]
+
+    def _add_bucket(self, bucket: Layer) -> None:
+        with self._transport.lock(bucket):
+            weights = LoopWeights(bucket, self._transport.baselines)
+            self._transport.set_baseline(bucket)
+            self._buckets = self._buckets | {bucket: weights}  # The training thread may be iterating over them.
+
+    def _fill_bucket(self, index: int) -> None:
+        """Copy a parameter that was frozen on entry, unless its bucket is filled already. Both threads call this."""
+        if index not in self._frozen:
+            return
+        with self._transport.lock(self._replica.layers[index]), torch.inference_mode(False):
+            if index not in self._frozen:  # The other thread has held the lock.
+                return
+            name, parameter, slot = self._frozen[index]
+            # The loop may have converted the parameter, but messages need the layout that it had on entry.
+            values = parameter.detach().to(slot) if parameter.shape == slot.shape else slot
+            memory = Memory()
+            bucket = Layer(index, name, [nn.Parameter(values.contiguous())], self._group.WRITERS, slot.device, memory)
+            bucket.names = [name]
+            bucket.parameters = [parameter]
+            self._replica.layers[index] = bucket
+            self._transport.exchange.join(self._replica.select(range(index, index + 1)), memory)
+            self._add_bucket(bucket)
+            del self._frozen[index]
 
     def _before_any_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         """Hook an optimizer of the model that was not passed. PyTorch runs its own hooks after this global one."""
@@ -152,7 +199,7 @@ class StepMode:
         self._state.add(optimizer)
         innermost = set(unwrap([optimizer]))
         trained = {parameter for inner in innermost for parameter in get_parameters(inner)}
-        if self._buckets and trained and trained.isdisjoint(get_parameters(optimizer)):
+        if self._bindings and trained and trained.isdisjoint(get_parameters(optimizer)):
             raise ArgumentError(
                 f"{type(optimizer).__name__} wraps an optimizer that trains copies of the parameters, which would "
                 "undo every merge. Optimize a float32 model directly, and use torch.autocast."
@@ -169,6 +216,7 @@ class StepMode:
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._before_update((parameter, parameter.grad) for parameter in get_parameters(optimizer))
+        self._include_parameters(optimizer)
         self._running.add(optimizer)
         # Weight decay may turn a mask into NaN, which the loop then masks again.
         self._inspect([bucket for bucket, weights in self._buckets.items() if weights.may_have_masks], is_update=False)
@@ -177,6 +225,7 @@ class StepMode:
         if optimizer not in self._running:  # PyTorch runs the hooks twice if step() calls super().step().
             return
         self._running.remove(optimizer)
+        self._include_parameters(optimizer)  # A closure may have unfrozen some.
         parameters = set(get_parameters(optimizer))
         due = [bucket for bucket in self._buckets if not parameters.isdisjoint(bucket.parameters)]
         # This waits for a GPU. Merges share a stream with the work below, and would queue behind the backward pass.
@@ -201,6 +250,43 @@ class StepMode:
             self._adopt()
             self._state.adopt(self._transport.should_drop)
 
+    def _include_parameters(self, optimizer: Optimizer) -> None:
+        """Give a bucket to each parameter that an optimizer trains. It may have been frozen since the backward pass."""
+        for parameter in get_parameters(optimizer) if self._bindings else ():
+            if not parameter.requires_grad and parameter.grad is None:
+                continue
+            if id(parameter) not in self._bindings:
+                self._report_unbound(parameter, optimizer)
+            elif (index := self._frozen_indices.get(parameter)) is not None:
+                self._check_unfrozen(self._bindings[id(parameter)])
+                self._fill_bucket(index)
+
+    def _check_unfrozen(self, binding: Binding) -> None:
+        """Reject the update of a parameter that was frozen on entry, if its bucket cannot exchange it."""
+        if not self._has_builtin_rule:
+            raise ArgumentError(
+                f"Parameter '{binding.name}' was frozen on entry, which is when the exchange rule "
+                f"{type(self._transport.exchange).__name__} gets its layers. {HOW_TO_CHANGE}"
+            )
+        if not binding.is_compatible:
+            raise ArgumentError(f"{binding.describe_change()} The ranks cannot exchange it. {HOW_TO_CHANGE}")
+
+    def _report_unbound(self, parameter: Tensor, optimizer: Optimizer) -> None:
+        """Warn about a trained parameter that the model did not have on entry, unless it is private to this rank."""
+        if parameter in self._reported:
+            return
+        self._reported.add(parameter)
+        if name := get_weight_names(self._model).get(parameter):
+            self._trained.add(parameter)
+            self._warn_once(f"{NO_SLOT.format(name=name)} {NOT_EXCHANGED}")
+        elif optimizer in unwrap(self._given):
+            self._report_outside(parameter)
+
+    def _report_outside(self, parameter: Tensor) -> None:
+        if not self._has_reported_outside:
+            self._has_reported_outside = True
+            warn(OUTSIDE_MODEL.format(shape=list(parameter.shape)))
+
     def _begin_step(self) -> None:
         """Begin a step, in which each optimizer is stepped at most once and each bucket is sent at most once."""
         self._stepped.clear()
@@ -214,26 +300,24 @@ class StepMode:
 
     def _check_parameters(self) -> None:
         """Warn about a trainable parameter of the model or an optimizer that no bucket exchanges."""
-        bindings = {id(item.parameter): item for weights in self._buckets.values() for item in weights.bindings}
-        if not bindings:  # There is only one rank.
+        if not self._bindings:  # There is only one rank.
             return
-        if mismatch := find_mismatch(self._model, bindings):
+        self._trained.update(parameter for parameter in self._frozen_indices if parameter.requires_grad)
+        if mismatch := find_mismatch(self._model, self._bindings):
             self._trained.update(parameter for parameter in self._model.parameters() if parameter.requires_grad)
-            return self._warn_once(
-                f"{mismatch} It trains, but the ranks do not exchange it inside this context. {HOW_TO_CHANGE}"
-            )
+            return self._warn_once(f"{mismatch} {NOT_EXCHANGED}")
         for optimizer in self._given:
             for parameter in get_parameters(optimizer):
-                if parameter.requires_grad and id(parameter) not in bindings:
-                    return self._warn_once(OUTSIDE_MODEL.format(shape=list(parameter.shape)))
+                if parameter.requires_grad and id(parameter) not in self._bindings:
+                    return self._report_outside(parameter)
 
     def _inspect(self, buckets: Collection[Layer], is_update: bool) -> dict[Layer, Tensor]:
         """Return the result of `LoopWeights.inspect` for each bucket. With ordinary weights, wait once for each GPU."""
         norms: dict[Layer, Tensor] = {}
-        for device in self._replica.devices:
-            if own := [bucket for bucket in buckets if bucket.flat.device == device]:
-                values = torch.stack([compute_norm(self._buckets[bucket].get_data()) for bucket in own]).cpu()
-                norms |= {bucket: self._buckets[bucket].inspect(norm, is_update) for bucket, norm in zip(own, values)}
+        for device in dict.fromkeys(bucket.flat.device for bucket in buckets):
+            own = [bucket for bucket in buckets if bucket.flat.device == device]
+            values = torch.stack([compute_norm(self._buckets[bucket].get_data()) for bucket in own]).cpu()
+            norms |= {bucket: self._buckets[bucket].inspect(norm, is_update) for bucket, norm in zip(own, values)}
         return norms
 
     def _publish(self, bucket: Layer) -> None:
@@ -272,6 +356,10 @@ class StepMode:
         """
         transport = self._transport
         mesh = self._group.mesh
+        if self._frozen_indices:  # The collectives below need the same buckets in the same order.
+            for index in set().union(*mesh.all_gather([bucket.index for bucket in self._buckets]).values()):
+                self._fill_bucket(index)
+            self._buckets = dict(sorted(self._buckets.items(), key=lambda pair: pair[0].index))
         norms = self._inspect(self._buckets, is_update=False)
         # Not announced earlier, because a rank that reloads and stops relies on the other ranks meeting its NaN too.
         has_reloaded = transport.drops_explosions or transport.has_reloaded(norms)
@@ -285,20 +373,21 @@ class StepMode:
                 bucket.flat.copy_(flat.where(is_common, bucket.flat))
         # A rank that has adopted exploded weights without using them has had no chance to reload. One that has trained
         # with them must pass them on, or the script would save that rank's optimizer state as if it were intact.
-        trained_norms = [weights.trained_norm for weights in self._buckets.values()]
+        trained_norms = {bucket: weights.trained_norm for bucket, weights in self._buckets.items()}
         excluded: set[int] = set()
         if transport.drops_explosions:
-            excluded = transport.find_late_explosions(trained_norms if self._has_intact_state() else repeat(math.nan))
+            reported_norms = trained_norms if self._has_intact_state() else dict.fromkeys(trained_norms, math.nan)
+            excluded = transport.find_late_explosions(reported_norms)
         self._state.adopt(transport.should_drop)
         if average:
-            self._group.average(self._replica.layers, excluded)
+            self._group.average(list(self._buckets), excluded)
             self._state.combine(average, excluded)
         for weights in self._buckets.values():
             weights.adopt()
         if average:  # Besides buffers, this finds masks, and parameters that the loop has trained outside the buckets.
             self._group.combine_model(self._model, self._trained, excluded)
 
-        was_finite = any(all(map(math.isfinite, each)) for each in (trained_norms, norms.values()))
+        was_finite = any(all(map(math.isfinite, each.values())) for each in (trained_norms, norms))
         self._group.check_divergence(was_finite, all(weights.is_copy_finite for weights in self._buckets.values()))
 
     def _has_intact_state(self) -> bool:

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
@@ -32,7 +32,10 @@ class StepTransport(MeshTransport):
     Attributes:
         baselines: The weights of each layer at its latest `set_baseline`. Do not modify them: they may be in flight.
         drops_explosions: Whether to drop merges with exploded weights.
+        before_merge: Called on the mesh thread with the index of each layer that arrives. It may replace that layer.
     """
+
+    before_merge: Callable[[int], None]
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -80,13 +83,13 @@ class StepTransport(MeshTransport):
         """Return whether to drop values from gossip, given this rank's own weights."""
         return self.drops_explosions and bool(has_exploded(compute_norm([merged]), compute_norm(own)))
 
-    def find_late_explosions(self, trained_norms: Iterable[Tensor | float]) -> set[int]:
+    def find_late_explosions(self, trained_norms: Mapping[Layer, Tensor | float]) -> set[int]:
         """Return the ranks whose weights have exploded only since their last update. This is a collective.
 
         Args:
-            trained_norms: The `LoopWeights.trained_norm` of each layer.
+            trained_norms: The `LoopWeights.trained_norm` of each layer, in the same order on all ranks.
         """
-        own = [(float(norm), float(compute_norm([layer.flat]))) for norm, layer in zip(trained_norms, self.baselines)]
+        own = [(float(norm), float(compute_norm([layer.flat]))) for layer, norm in trained_norms.items()]
         reports = self._mesh.all_gather(own)
         norms = torch.tensor(list(reports.values()), dtype=torch.float64)  # Indexed [rank, layer, trained or final].
         smallest = norms[..., 1:].nan_to_num(nan=math.inf, posinf=math.inf).amin(dim=0)
@@ -102,6 +105,7 @@ class StepTransport(MeshTransport):
 
     def release(self) -> None:
         super().release()
+        del self.before_merge
         self.baselines.clear()
         self._versions.clear()
 
@@ -117,6 +121,7 @@ class StepTransport(MeshTransport):
 
     @contextmanager
     def _merging(self, frame: Frame) -> Iterator[tuple[Layer, Tensor]]:
+        self.before_merge(frame.number)
         with super()._merging(frame) as (layer, flat):
             yield layer, flat
             if self.should_drop(layer.flat, [self.baselines[layer]]):

@@ -178,8 +178,8 @@ def test_loop_that_manages_its_gradients_matches_plain_pytorch(loop, micro_batch
     assert context.steps == len(BATCHES)
 
 
-def test_gradient_for_a_frozen_parameter_gets_a_warning():
+def test_gradient_for_a_frozen_parameter_is_rejected():
     model, _ = make_twins()
     model[0].requires_grad_(False)
-    with lu.layerwise(model, make_optimizers(model)) as context, pytest.warns(UserWarning, match="frozen parameter"):
+    with lu.layerwise(model, make_optimizers(model)) as context, pytest.raises(lu.ArgumentError, match="frozen"):
         train(model, assign_functional, context.optimizers)

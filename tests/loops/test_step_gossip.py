@@ -463,19 +463,17 @@ def test_custom_exchange_rule_gets_single_layers(exchange, expected, monkeypatch
     assert get_values([*models[0], *models[1]]) == pytest.approx(expected)
 
 
-def test_parameter_that_one_rank_unfreezes_is_averaged_on_exit_with_a_warning(monkeypatch):
-    models = make_twins()
-    for model in models:
-        model[0].requires_grad_(False)
-    initial = parameters_to_vector(models[0][0].parameters())
-    with enter_ranks(monkeypatch, models, optimizer=lambda model: MOMENTUM(model.parameters())) as contexts:
-        models[0].requires_grad_(True)
-        with pytest.warns(UserWarning, match="'0.weight' was added or unfrozen. It trains"):
-            take_step(models[0], contexts[0], *make_batches(1))
-        trained = parameters_to_vector(models[0][0].parameters())
-    assert not torch.equal(trained, initial)
-    for model in models:
-        assert torch.equal(parameters_to_vector(model[0].parameters()), (initial + trained) / 2)
+@pytest.mark.parametrize("is_frozen_in_step", [False, True])
+def test_added_parameter_is_averaged_on_exit_with_a_warning(is_frozen_in_step, monkeypatch):
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as (context, _):
+        for model in models:
+            model.scale = nn.Parameter(torch.zeros(()), requires_grad=not is_frozen_in_step)
+        models[0].scale.grad = torch.tensor(-4.0)
+        context.optimizers[0].add_param_group({"params": [models[0].scale]})
+        with pytest.warns(UserWarning, match="'scale' was added or unfrozen. It trains"):
+            context.optimizers[0].step()
+    assert [model.scale.item() for model in models] == [2, 2]
 
 
 @pytest.mark.parametrize("form", ["same group", "second optimizer", "tensor"])
