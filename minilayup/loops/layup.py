@@ -25,10 +25,12 @@ from ..runtime.network.named_weights import get_weight_names
 from ..weights.model_checks import reject_mps
 from ..weights.replica import device_of, trainable
 from .context import OPEN_CONTEXTS, Update
-from .epoch import Epoch
+from .epoch import Epoch, SizedIterator
 from .epoch_batches import EpochBatches
 from .epoch_checks import AccumulationCheck
 from .loop_checks import observe_ddp
+from .rate_check import RateCheck, call_unobserved, check_reports
+from .torch_optimizers import TorchOptimizers
 lazy from ..runtime.network.handshake import WEIGHT_ORDER  # The lazy imports load ZeroMQ.
 lazy from .backward_context import BackwardContext
 lazy from .peer_group import PeerGroup
@@ -175,6 +177,7 @@ class layup:
         self.ranks = self._group.world_size
         self._state = StateGossip(model, self._group)
         self._epochs: list[Epoch] = []  # The calls of `enumerate` whose end the ranks have yet to agree on.
+        self._rate_checks: dict[Epoch, RateCheck] = {}  # Of the same calls, if there are several ranks.
         self._position = 0
         self._until_exit = ExitStack()
 
@@ -209,18 +212,18 @@ class layup:
     def position(self) -> int:
         """The number of batches per rank in the steps for which the latest `enumerate` has called ``on_step``.
 
-        To resume within an epoch, save it together with the scheduler, and pass it as ``start``. After the context, it
-        is the same on all ranks.
+        To resume within an epoch, save it together with the scheduler, and pass it as ``start``, with a ``stop``. After
+        the context, it is the same on all ranks.
         """
         return self._epochs[0].position if self._epochs else self._position
 
     def enumerate(
         self,
         loader: Iterable[Any],
+        start: int | None = None,
         *,
         on_step: Callable[[], object] | None = None,
         accumulation: int = 1,
-        start: int = 0,
         stop: int | None = None,
     ) -> Iterator[tuple[int, Any]]:
         """Yield ``(index, batch)`` for this rank's part of an epoch, in which a faster rank takes more batches.
@@ -235,13 +238,14 @@ class layup:
                 their datasets have equal lengths, and their samplers declare the rank and the number of ranks, as a
                 ``DistributedSampler`` does. Otherwise each rank trains on its own batches. With ``range(steps)``, they
                 share the steps, and the loop fetches its own batches.
+            start: The index up to which batches are skipped, such as a saved `position`. Unlike the built-in's, it does
+                not renumber them, and it requires ``stop``. If the previous call with this loader ended there, its
+                epoch continues in the same order. A rank that trains on its own batches continues that call's iterator,
+                whose workers therefore keep running.
             on_step: Function without arguments that every rank calls once for each step of DDP, between two batches.
                 After a ``break``, the missing calls follow on exit, or before the next epoch's first batch.
             accumulation: Batches per step of DDP. A rank gets these with consecutive indices. Fewer batches at the end
                 of the epoch count as a step if the loop steps an optimizer after them.
-            start: The first index, such as a saved `position`. If the previous call with this loader ended there, its
-                epoch continues in the same order. A rank that trains on its own batches continues that call's iterator,
-                whose workers therefore keep running.
             stop: The index before which all ranks stop, if that is before the end of the epoch. It is rounded up to the
                 end of a step.
 
@@ -249,15 +253,25 @@ class layup:
             ArgumentError: If the context is not open, the model runs collectives, or ``start`` cannot continue the
                 epoch. Also during the loop, if an update has the gradients of more than ``accumulation`` batches, a
                 wrapper drops or adds shared batches, or ``start`` or ``stop`` meets an inexact ``len(loader)``.
+                With several ranks, a loop whose body steps a scheduler ends after that batch, and all ranks raise this
+                error on exit, or when they begin another epoch.
         """
         if self._context not in OPEN_CONTEXTS:
             raise ArgumentError("context.enumerate needs an open context. Call it inside 'with lu.layup(...)'.")
+        if start is not None and stop is None:  # Even 0, so that start=epoch * len(loader) fails in the first epoch.
+            raise ArgumentError(
+                f"start={start!r} needs stop=, because context.enumerate skips the batches before start, whereas "
+                "Python's enumerate only renumbers them. To count from 1 or across epochs, remove start and use "
+                "index + 1 or epoch * len(loader) + index. To resume an epoch, pass your saved context.position as "
+                "start=, with stop=len(loader)."
+            )
         if on_step is not None and not callable(on_step):
             raise ArgumentError(f"on_step={on_step!r} is not a function. Pass one, such as on_step=scheduler.step.")
         for module in self._model.modules():
             if self.ranks > 1 and isinstance(module, nn.SyncBatchNorm):
                 self._reject_collectives(module)
         bar = loader if isinstance(loader, tqdm) else None
+        start = 0 if start is None else start
         batches = EpochBatches(self._group, loader if bar is None else bar.iterable, accumulation, start, stop)
 
         if not self._epochs:  # Otherwise it is not yet known where the previous call ends.
@@ -265,26 +279,43 @@ class layup:
             if self.ranks > 1:
                 observe_ddp(torch.compiler.disable(self._reject_collectives), self._until_exit)
         check = AccumulationCheck(self._model, batches.accumulation)
+        on_step = None if on_step is None else partial(call_unobserved, on_step)
         epoch = Epoch(batches, check, lambda: self.steps, on_step, bar)
         self._epochs.append(epoch)
-        return epoch.iterate(before_start=lambda: self._finish_epochs_before(epoch))
+        items = epoch.iterate(before_start=lambda: self._finish_epochs_before(epoch))
+        if self.ranks == 1:
+            return items
+        has_schedulers = isinstance(self.rule, TorchOptimizers) and self.rule.schedulers  # They follow this rank.
+        self._rate_checks[epoch] = RateCheck([] if has_schedulers else self.optimizers, batches.accumulation, check)
+        return SizedIterator(self._rate_checks[epoch].observe(items), batches)
 
     def _finish_epochs_before(self, epoch: Epoch) -> None:
         if count := self._epochs.index(epoch):
             self._finish_epochs(self._gather_positions("begin another epoch", count))
 
     def _gather_positions(self, purpose: str, count: int) -> list[tuple[int, int]]:
-        """Return the largest `Epoch.trained_position` and `Epoch.position` of all ranks, for the oldest epochs."""
-        own = [(epoch.trained_position, epoch.position) for epoch in self._epochs[:count]]
+        """Return the largest `Epoch.trained_position` and `Epoch.position` of all ranks, for the oldest epochs.
+
+        Raises:
+            ArgumentError: On all ranks, if the body of one of these loops has advanced the learning rate schedule.
+        """
+        own = []
+        for epoch in self._epochs[:count]:
+            rates = self._rate_checks[epoch].report() if self.ranks > 1 else None
+            own.append((epoch.trained_position, epoch.position, rates))
         positions = []
         for reports in zip(*self._group.gather(purpose, own).values()):
-            trained, reached = zip(*reports)
+            trained, reached, all_rates = zip(*reports)
+            if self.ranks > 1:
+                check_reports(all_rates)
             positions.append((max(trained), max(reached)))
         return positions
 
     def _finish_epochs(self, positions: list[tuple[int, int]]) -> None:
         for trained, reached in positions:
             self._epochs[0].finish(trained, reached)
+            if rate_check := self._rate_checks.pop(self._epochs[0], None):
+                rate_check.close()
             self._position = self._epochs.pop(0).position
 
     def _reject_collectives(self, module: nn.Module) -> None:
@@ -326,6 +357,8 @@ class layup:
             self._position = self.position
             while self._epochs:
                 self._epochs.pop().close()
+            while self._rate_checks:
+                self._rate_checks.popitem()[1].close()
             self._group.close()
             self._state.release()
             self._until_exit.close()
