@@ -61,7 +61,8 @@ class Task:
             metric, and returns one number. It receives the whole test set, in order and on the CPU.
         predict: Function ``(module, batch)`` that returns the ``(predictions, targets)`` of a test batch, for
             ``metrics``. Each is a tensor or array, a list with one item per sample, or a dict of these, and is
-            concatenated over the batches. Default: the logits and the targets of a batch ``(inputs, targets)``.
+            concatenated over the batches. If the loss or the accuracy is one of ``tasks.classification_*``, the default
+            returns the logits and the labels.
         name: Name to display in results.
         skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by label). See `minilayup.data.shards`.
         augment: Function ``(batch, seed, index)`` that returns an augmented training batch, or None. It receives the

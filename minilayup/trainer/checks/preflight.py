@@ -24,7 +24,7 @@ from ...weights.hooks import leaves
 from ...weights.replica import device_of
 from ..config.plan import Plan
 from ..results.predictions import compute_named_metrics
-from ..results.score import call_metric, eval_mode, load_test_batches, score_batch, split_test_set
+from ..results.score import call_metric, criterion_eval_mode, eval_mode, load_test_batches, score_batch, split_test_set
 
 _FORCE_EAGER = SharedContext(lambda: torch.compiler.set_stance("force_eager"))
 
@@ -190,7 +190,8 @@ def check_score(task: Task, model: nn.Module, batch_size: int, has_state: bool =
     is_last_optional = has_state and not task.test._batch_sizes
     batches = [first] if len(first) == len(last) or is_last_optional else [first, last]
     for batch, count in load_test_batches(task, batches, device):
-        with _trial_call(f"the {task.score_name} of {count} test samples", batch, device), eval_mode(model_copy):
+        description = f"the {task.score_name} of {count} test samples"
+        with _trial_call(description, batch, device), eval_mode(model_copy), criterion_eval_mode(task.loss):
             score_batch(task, model_copy, batch)
     with preserve_global_state([device]):
         dict(compute_named_metrics(model_copy, task, batch_size, has_state))

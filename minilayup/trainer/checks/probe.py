@@ -1,10 +1,9 @@
 """Trial passes that check the loss and find a model's `Traits`. They run on copies and restore the RNG state."""
 
-import inspect
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -23,6 +22,7 @@ from ...weights.flattening import disable_flattening
 from ...weights.hooks import graph_nodes, leaves
 from ..checkpoint.device_rng import get_device_rng_states
 from ..config.plan import Plan
+from ..results.score import get_variables
 from .custom_state import walk
 from .divergence import get_magnitude
 from .preflight import check_score, compute_trial_loss, find_unused, isolate_trial, try_loss
@@ -130,27 +130,14 @@ def _may_be_sparse(node: Any) -> bool:
 
 def _get_loss_state(plan: Plan) -> dict[Tensor, int]:
     """Return the version of each tensor that the loss function keeps. Only the warm-up on GPUs needs this."""
-    values = () if plan.devices[0].type == "cpu" else walk([_get_variables(plan.task.loss)])
+    values = () if plan.devices[0].type == "cpu" else walk([get_variables(plan.task.loss)])
     return {t: t._version for t in values if isinstance(t, Tensor) and not t.requires_grad and not t.is_inference()}
-
-
-def _get_variables(loss: Any) -> dict[str, Any]:
-    """Return the attributes, bound arguments and outer variables of a loss function."""
-    variables: dict[str, Any] = dict(getattr(getattr(loss, "__self__", loss), "__dict__", {}))
-    if isinstance(loss, partial):
-        variables |= {f"argument {index}": value for index, value in enumerate(loss.args)} | loss.keywords
-        loss = loss.func
-    if inspect.isfunction(loss):
-        with suppress(ValueError):  # A variable of the closure has no value yet.
-            found = inspect.getclosurevars(loss)
-            variables |= {**found.globals, **found.nonlocals}
-    return variables
 
 
 def _find_side_channels(plan: Plan) -> dict[nn.Module, str]:
     """Describe how modules might pass values to the loss other than as outputs. Call this after a trial batch."""
     channels = {}
-    for prefix, value in {**_get_variables(plan.task.loss), "": plan.model}.items():
+    for prefix, value in {**get_variables(plan.task.loss), "": plan.model}.items():
         if isinstance(value, nn.Module):  # The model, or for example a teacher.
             for name, module in value.named_modules(prefix=prefix):
                 for hook in (*module._forward_pre_hooks.values(), *module._forward_hooks.values()):

@@ -14,9 +14,9 @@ the batches of all ranks. Each batch is weighted by its number of indices, even 
 ``batch_size=None``, it is weighted by the first dimension, which all of its fields must share.
 
 Other test data of a custom task are evaluated at the training batch size. To save time, a model with over 32 MiB of
-weights and far smaller activations gets larger batches. That requires test data in tensors, and only the functions
-``tasks.classification_*``. A model whose forward pass changes its attributes, such as a hidden state, always gets
-batches of exactly the training size, and a smaller last one. `fit_batches` says what happens if it rejects that.
+weights and far smaller activations gets larger batches. That requires test data in tensors, no named metrics, and a
+score from ``tasks.classification_*``. A model whose forward pass changes its attributes, such as a hidden state, always
+gets batches of exactly the training size, and a smaller last one. `fit_batches` says what happens if it rejects that.
 """
 
 import math
@@ -449,28 +449,33 @@ class Evaluator:
 
     def _score(self, model: nn.Module) -> float:
         """Return a model's test score, or NaN on failure."""
-        with self._scoring() as batch_size:
-            return score(model, self.run.task, batch_size, self.run.plan.traits.has_state)
+        traits = self.run.plan.traits
+        with self._scoring():
+            return score(model, self.run.task, traits.eval_batch_size or self._safe_batch_size, traits.has_state)
         return math.nan
 
     def _measure(self, model: nn.Module) -> dict[str, float]:
         """Return all test metrics of a model, with NaN for those that a failure has left out."""
         task = self.run.task
+        traits = self.run.plan.traits
+        size = traits.eval_batch_size or self._safe_batch_size
         metrics = dict.fromkeys([task.score_name, "loss", *task.metrics], math.nan)
-        with self._scoring() as batch_size:
-            metrics.update(measure(model, task, batch_size, self.run.plan.traits.has_state))
+        with self._scoring():
+            metrics.update(measure(model, task, size, traits.has_state, loss_size=min(size, self._safe_batch_size)))
         if self.unscored and math.isnan(metrics[task.score_name]) and self.run.budget.target is not None:
             self.run.budget.close()  # Without scores, the run cannot detect that it has reached the target.
         return metrics
 
+    @property
+    def _safe_batch_size(self) -> int:
+        return eval_batch_size(self.run.task, self.run.budget.batch_size // self.run.plan.micro_batches)
+
     @contextmanager
-    def _scoring(self) -> Iterator[int]:
-        """Yield the test batch size, and record an exception in `unscored`, so that it never loses a trained model."""
-        run = self.run
-        training_size = run.budget.batch_size // run.plan.micro_batches
+    def _scoring(self) -> Iterator[None]:
+        """Preserve the RNG state, and record an exception in `unscored`, so that it never loses a trained model."""
         try:
             with preserve_global_state([self._device]):
-                yield run.plan.traits.eval_batch_size or eval_batch_size(run.task, training_size)
+                yield
         except Exception as error:
             self.unscored = self.unscored or f"{type(error).__name__}: {error}"
 

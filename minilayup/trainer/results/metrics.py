@@ -1,8 +1,8 @@
 """All test metrics of one evaluation: the accuracy, the loss and the task's named metrics.
 
 The loss, the accuracy and ``predict`` each get their own pass over the test set, so a function that changes its batch
-or the model's state does not affect the others. The built-in classification loss and accuracy change neither, so they
-share one forward pass.
+or the model's attributes does not affect the others. The built-in classification loss and accuracy change neither, so
+they share one forward pass.
 """
 
 import copy
@@ -20,8 +20,12 @@ from .predictions import compute_named_metrics
 from .score import score
 
 
-def measure(model: nn.Module, task: Task, size: int, has_state: bool) -> Iterator[tuple[str, float]]:
-    """Yield the name and value of each test metric, so that an error loses no earlier one. See `score`."""
+def measure(model: nn.Module, task: Task, size: int, has_state: bool, loss_size: int) -> Iterator[tuple[str, float]]:
+    """Yield the name and value of each test metric, so that an error loses no earlier one.
+
+    The arguments are those of `score`. A custom loss beside an accuracy gets batches of ``loss_size``, because it is
+    not known to allow the larger ones of `enlarge_eval_batch`.
+    """
     scored = _copy_state(model) if task.metrics else model
     if task.accuracy is classification_accuracy and task.loss is classification_loss and not has_state:
         classifier = _AccuracyAndLoss()
@@ -29,7 +33,7 @@ def measure(model: nn.Module, task: Task, size: int, has_state: bool) -> Iterato
         yield "loss", classifier.get_loss()
     else:
         if task.accuracy is not None:  # The loss comes first, because it may read all features that hooks have stored.
-            yield "loss", _compute_loss(_copy_state(model), task, size, has_state)
+            yield "loss", _compute_loss(_copy_state(model), task, loss_size, has_state)
         yield task.score_name, score(scored, task, size, has_state)
     yield from compute_named_metrics(model, task, size, has_state)
 

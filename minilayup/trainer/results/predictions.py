@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from ...data.batches import describe_batch, map_tensors, tensors
 from ...errors import ArgumentError
 from ...task import Task
-from ...tasks import get_logits
+from ...tasks import classification_accuracy, classification_loss, get_logits
 from ...weights.replica import device_of
 from .score import call_metric, eval_mode, fit_batches, load_test_batches
 
@@ -22,32 +22,40 @@ from .score import call_metric, eval_mode, fit_batches, load_test_batches
 def compute_named_metrics(model: nn.Module, task: Task, size: int, has_state: bool) -> Iterator[tuple[str, float]]:
     """Yield the name and value of each of the task's ``metrics``. The arguments are those of `score`.
 
+    A metric's exception is raised once the other metrics have been computed.
+
     Raises:
         ArgumentError: If the predictions cannot be concatenated, or a metric does not return one number.
     """
     if not task.metrics:
         return
-    predictions, targets = fit_batches(partial(_predict, model, task), task, size, has_state)
-    for name, metric in task.metrics.items():
+    pair = fit_batches(partial(_predict, model, task), task, size, has_state)
+    errors = []
+    for position, (name, metric) in enumerate(task.metrics.items(), start=1):
+        arguments = pair if position == len(task.metrics) else copy.deepcopy(pair)  # A metric may change them.
         try:
-            value = _isolate(metric)(*copy.deepcopy((predictions, targets)))  # A metric may change its arguments.
+            value = _isolate(metric)(*arguments)
         except Exception as error:
-            if all(tensor.isfinite().all() for tensor in tensors(predictions)):
+            value = math.nan
+            if all(tensor.isfinite().all() for tensor in tensors(pair[0])):  # A diverged model has no score.
                 error.add_note(f"Raised by metrics[{name!r}](predictions, targets), on the whole test set.")
-                raise
-            value = math.nan  # Many metrics reject the outputs of a diverged model.
+                errors.append(error)
+        del arguments
         yield name, _to_number(name, value)
+    if errors:
+        raise errors[0]
 
 
 def _predict(model: nn.Module, task: Task, batches: Sequence[Tensor]) -> tuple[Any, Any]:
     """Return the predictions and targets on the CPU, in the order of the test set, from batches of the same sizes."""
+    predict = _get_predict(task)
     sizes = list(map(len, batches))
     predictions = []
     targets = []
     with eval_mode(model):
         for batch, count in load_test_batches(task, torch.split(torch.arange(sum(sizes)), sizes), device_of(model)):
-            pair = call_metric(task.predict or _predict_from_pair, model, batch)
-            if not isinstance(pair, tuple) or len(pair) != 2:
+            pair = call_metric(predict, model, batch)
+            if not isinstance(pair, (tuple, list)) or len(pair) != 2:
                 raise ArgumentError(
                     f"predict(module, batch) returned {describe_batch(pair)}. Return a tuple (predictions, targets)."
                 )
@@ -56,12 +64,19 @@ def _predict(model: nn.Module, task: Task, batches: Sequence[Tensor]) -> tuple[A
     return _concatenate(predictions), _concatenate(targets)
 
 
-def _predict_from_pair(module: nn.Module, batch: Any) -> tuple[Tensor, Any]:
-    if not isinstance(batch, (tuple, list)) or len(batch) != 2:
-        raise ArgumentError(
-            f"metrics= needs predict=, because the test batch {describe_batch(batch)} is not a pair (inputs, targets). "
-            "Pass a function such as predict=lambda module, batch: (module(**batch).logits, batch['labels'])."
-        )
+def _get_predict(task: Task) -> Callable[[nn.Module, Any], Any]:
+    """Return the task's ``predict``, or the default if a built-in function shows how the model is called."""
+    if task.predict is not None:
+        return task.predict
+    if task.loss is classification_loss or task.accuracy is classification_accuracy:
+        return _classify
+    raise ArgumentError(
+        "metrics= needs predict=, because only the task's own functions know how to call the model. Pass a function "
+        "that returns (predictions, targets), such as predict=lambda module, batch: (module(batch[0]), batch[1])."
+    )
+
+
+def _classify(module: nn.Module, batch: Any) -> tuple[Tensor, Any]:
     inputs, targets = batch
     return get_logits(module(inputs)), targets
 

@@ -1,5 +1,6 @@
 """Evaluation of a model on the test set, in a loader's batches or in batches that fit wherever training fits."""
 
+import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -119,7 +120,7 @@ def _score_batches(model: nn.Module, task: Task, batches: Sequence[Tensor]) -> f
     device = device_of(model)
     total = 0.0
     samples = 0
-    with eval_mode(model):
+    with eval_mode(model), criterion_eval_mode(task.loss):
         for batch, count in load_test_batches(task, batches, device):
             try:
                 total += count * score_batch(task, model, batch)
@@ -146,6 +147,36 @@ def eval_mode(model: nn.Module) -> Iterator[None]:
         yield
     finally:
         call_train(model)
+
+
+@contextmanager
+def criterion_eval_mode(loss: Any) -> Iterator[None]:
+    """Switch the modules that a loss refers to, such as a criterion with a memory bank, to evaluation mode."""
+    values = [getattr(loss, "__self__", loss), *get_variables(loss).values()]
+    criteria = [value for value in values if isinstance(value, nn.Module)]
+    switched = [
+        module for criterion in criteria for module in criterion.modules() if getattr(module, "training", False)
+    ]
+    for module in switched:
+        module.training = False
+    try:
+        yield
+    finally:
+        for module in switched:
+            module.training = True
+
+
+def get_variables(loss: Any) -> dict[str, Any]:
+    """Return the attributes, bound arguments and outer variables of a loss function."""
+    variables: dict[str, Any] = dict(getattr(getattr(loss, "__self__", loss), "__dict__", {}))
+    if isinstance(loss, partial):
+        variables |= {f"argument {index}": value for index, value in enumerate(loss.args)} | loss.keywords
+        loss = loss.func
+    if inspect.isfunction(loss):
+        with suppress(ValueError):  # A variable of the closure has no value yet.
+            found = inspect.getclosurevars(loss)
+            variables |= {**found.globals, **found.nonlocals}
+    return variables
 
 
 def score_batch(task: Task, model: nn.Module, data: Any) -> float:

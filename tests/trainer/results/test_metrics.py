@@ -154,7 +154,7 @@ def test_features_that_hooks_collect_reach_only_their_own_loss(accuracy):
     def direct(module, batch):
         return loss(module, batch) + module[0](batch[0]).square().mean()
 
-    options = {"accuracy": accuracy, "metrics": F1}
+    options = {"accuracy": accuracy, "metrics": F1, "predict": lambda module, batch: (module(batch[0]), batch[1])}
     with pytest.warns(UserWarning, match="one at a time"):
         result = train(make_task(make_model, loss=penalized, **options), lu.LayUp(2), evaluate_every=32)
     expected = train(make_task(loss=direct, **options), lu.LayUp(2), evaluate_every=32)
@@ -206,6 +206,30 @@ def test_module_keeps_no_state_between_evaluations():
     assert result.curve(metric="count")[1] == [61, 61, 61]
 
 
+class Balanced(nn.Module):
+    """A criterion that weights the classes by how rare they have been in training."""
+
+    def __init__(self):
+        super().__init__()
+        self.counts = torch.ones(3)
+
+    def forward(self, module, batch):
+        if self.training:
+            self.counts += batch[1].bincount(minlength=3)
+        return F.cross_entropy(module(batch[0]), batch[1], weight=1 / self.counts)
+
+
+@pytest.mark.parametrize("accuracy", [classification_accuracy, None])
+@pytest.mark.parametrize("wrap", [lambda criterion: criterion, lambda criterion: lambda *pair: criterion(*pair)])
+def test_test_labels_do_not_reach_the_state_of_a_criterion(wrap, accuracy):
+    criteria = [Balanced(), Balanced()]
+    for criterion, labels in zip(criteria, [TEST_Y, torch.zeros_like(TEST_Y)]):
+        train(make_task(test=(TEST_X, labels), loss=wrap(criterion), accuracy=accuracy))
+        assert criterion.training
+    assert criteria[0].counts.tolist() == criteria[1].counts.tolist()
+    assert criteria[0].counts.sum() > len(X)
+
+
 def training_only_loss(module, batch):
     assert module.training, "no targets in evaluation mode"
     return loss(module, batch)
@@ -226,12 +250,11 @@ def test_later_failure_of_a_metric_keeps_the_score_and_the_run():
     def failing(logits, labels):
         return 1 / (not points)
 
-    task = make_task(metrics={"failing": failing})
+    task = make_task(metrics={"failing": failing, **F1})
     result = train(task, target=1.0, evaluate_every=32, on_evaluation=lambda point, _: points.append(point))
     assert result.samples == len(X)
     assert result.unscored.startswith("ZeroDivisionError")
-    assert result.score == pytest.approx(evaluate_plain(result.model)["accuracy"])
-    assert math.isnan(result.metrics["failing"])
+    assert result.metrics == pytest.approx({**evaluate_plain(result.model), "failing": math.nan}, nan_ok=True)
 
 
 def test_metric_that_rejects_non_finite_predictions_is_nan():
@@ -262,7 +285,7 @@ def ragged(module, batch):
         ({"metrics": F1, "predict": lambda module, batch: (loss(module, batch), batch[1])}, "a batch dimension"),
         ({"metrics": F1, "predict": lambda module, batch: (batch, batch[1])}, "one item per sample"),
         ({"metrics": F1, "predict": ragged}, "one row per token"),
-        ({"metrics": F1, "test": TEST_X, "accuracy": lambda *_: 1.0}, "needs predict="),
+        ({"metrics": F1, "loss": loss, "accuracy": None}, "needs predict="),
     ],
 )
 def test_bad_metrics_are_rejected_before_training(options, message):
