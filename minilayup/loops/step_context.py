@@ -5,10 +5,10 @@ from contextlib import ExitStack
 from typing import Any
 
 from torch import nn
-from torch.nn.parameter import is_lazy
 
 from ..errors import ArgumentError
 from ..rules import Rule
+from ..weights.model_checks import reject_lazy_modules
 from .context import Context, Update
 from .loop_checks import get_parameters
 from .peer_group import PeerGroup
@@ -59,8 +59,7 @@ class StepContext(Context):
                 f"{name}= has no effect with update='step', which leaves the update to your loop. "
                 f"Remove it, and {ALTERNATIVES[name]} as in plain PyTorch."
             )
-        if any(map(is_lazy, (*model.parameters(), *model.buffers()))):  # The whole model may be frozen, though.
-            raise ArgumentError("The model has uninitialized lazy modules. Run one batch through it first.")
+        reject_lazy_modules(model)  # Unlike in the other modes, the whole model may be frozen on entry.
         super().__init__(model, _wrap_optimizers(model, optimizer))
         self._group = group
         self._state = state

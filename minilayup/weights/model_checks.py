@@ -9,14 +9,17 @@ from .copying import is_compiled
 from .modes import list_names
 
 
-def check_model(model: nn.Module, is_layerwise: bool = True) -> None:
-    """Check that a model can be trained and, unless ``is_layerwise`` is False, that it supports layer-wise updates."""
+def reject_lazy_modules(model: nn.Module) -> None:
+    """Raise `ArgumentError` if a model has parameters or buffers whose shapes are not known yet."""
     if any(is_lazy(tensor) for tensor in (*model.parameters(), *model.buffers())):
         raise ArgumentError("The model has uninitialized lazy modules. Run one batch through it first.")
+
+
+def check_model(model: nn.Module) -> None:
+    """Check that a model can be trained with layer-wise updates."""
+    reject_lazy_modules(model)
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise ArgumentError("The model has no trainable parameters. It needs at least one with requires_grad=True.")
-    if not is_layerwise:
-        return
 
     for name, module in model.named_modules():
         if any(type(hook).__name__ == "WeightNorm" for hook in module._forward_pre_hooks.values()):

@@ -21,8 +21,8 @@ ACTIVATION_FRACTION = 0.25  # Limit on the sum of all activations of a batch, re
 def enlarge_eval_batch(task: Task, model: nn.Module, size: int) -> int | None:
     """Return a batch size above ``size`` that needs little memory and gives the same score, or None if in doubt.
 
-    The score must be known to be a mean over samples, all samples must have the same shape, and a trial
-    must show that the model's output for a sample does not depend on the rest of its batch.
+    The score must be known to be a mean over samples, all samples must have the same shape, and a trial must show
+    that the model's output for a sample does not depend on the rest of its batch.
     """
     weight_bytes = count_bytes(model.parameters())
     is_mean = (task.accuracy or task.loss) in (classification_accuracy, classification_loss) and not task.metrics
