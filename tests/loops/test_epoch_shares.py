@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 import torch.distributed as dist
 from ranks import TIMEOUT
-from shared_epochs import make_parts, straggle, take_step
+from shared_epochs import SLOWDOWN, make_parts, take_step
 from torch.utils.data import DataLoader, DistributedSampler
 from tqdm import tqdm
 
@@ -165,13 +165,13 @@ PARTS = {  # Of an epoch of 43 batches.
 }
 
 
-def keep_pace(context):
-    """Wait until every other rank has made as many steps as this one, or has left its loop."""
+def wait_for_others(context, steps):
+    """Wait until every other rank has made a number of steps, or has left its loop."""
     group = context._group
 
     def is_due():
         busy = set(group.mesh.live_peers).difference(group.transport._finished_peers)
-        return all(group.peer_steps[peer] >= context.steps for peer in busy)
+        return all(group.peer_steps[peer] >= steps for peer in busy)
 
     assert group.mesh.wait(is_due, TIMEOUT)
 
@@ -192,7 +192,10 @@ def run_prefetchers(straggler):
                 for index, batch in context.enumerate(loader, **options):
                     seen.append((index, batch))
                     if (index + 1) % options.get("accumulation", 1) == 0 or index + 1 == len(loader):
-                        keep_pace(context) if straggler is None else straggle(context, straggler)
+                        if straggler is None:
+                            wait_for_others(context, context.steps)
+                        elif context.rank == straggler:
+                            wait_for_others(context, SLOWDOWN * (context.steps + 1))
                         take_step(model, optimizer)
             reports[name, part] = seen, ddp[options.get("start") : options.get("stop")]
     return reports
