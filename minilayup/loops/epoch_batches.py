@@ -224,7 +224,8 @@ class EpochBatches:
         if len(batches) < length and any(hasattr(sampler, "load_state_dict") for sampler in self._parts.samplers):
             raise ArgumentError(
                 f"The sampler has listed {len(batches)} of its {length} batches, so it has restored a position. That "
-                "may be where an earlier listing ended. Do not load its state, and pass start=context.position instead."
+                "may be where an earlier listing ended. Do not load its state, and pass start=context.position and "
+                "stop= instead."
             )
         return batches
 

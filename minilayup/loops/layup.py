@@ -229,9 +229,9 @@ class layup:
         """Yield ``(index, batch)`` for this rank's part of an epoch, in which a faster rank takes more batches.
 
         The index is the one that DDP has for the batch. It never decreases, but a fast rank repeats indices and a
-        straggler skips them. If a rank is lost, the others finish the epoch, and only the batches that it has claimed
-        most recently can be skipped or repeated. All ranks must iterate over this method's result equally often, with
-        the same options. They wait for each other before the first batch, and not again until the epoch has ended.
+        straggler skips them. If a rank is lost, the others finish the epoch, and only about as many batches as
+        the ranks prefetch can be skipped or repeated. All ranks must iterate over this method's result equally often,
+        with the same options. They wait for each other before the first batch, and not again until the epoch has ended.
 
         Args:
             loader: A ``DataLoader``, a wrapper around one, or any other iterable. The ranks share their batches if
