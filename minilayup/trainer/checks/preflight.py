@@ -191,7 +191,7 @@ def check_score(task: Task, model: nn.Module, batch_size: int, has_state: bool =
     batches = [first] if len(first) == len(last) or is_last_optional else [first, last]
     for batch, count in load_test_batches(task, batches, device):
         description = f"the {task.score_name} of {count} test samples"
-        with _trial_call(description, batch, device), eval_mode(model_copy), criterion_eval_mode(task.loss):
+        with _trial_call(description, batch, device), eval_mode(model_copy), criterion_eval_mode(task):
             score_batch(task, model_copy, batch)
     with preserve_global_state([device]):
         dict(compute_named_metrics(model_copy, task, batch_size, has_state))

@@ -120,7 +120,7 @@ def _score_batches(model: nn.Module, task: Task, batches: Sequence[Tensor]) -> f
     device = device_of(model)
     total = 0.0
     samples = 0
-    with eval_mode(model), criterion_eval_mode(task.loss):
+    with eval_mode(model), criterion_eval_mode(task):
         for batch, count in load_test_batches(task, batches, device):
             try:
                 total += count * score_batch(task, model, batch)
@@ -150,13 +150,11 @@ def eval_mode(model: nn.Module) -> Iterator[None]:
 
 
 @contextmanager
-def criterion_eval_mode(loss: Any) -> Iterator[None]:
-    """Switch the modules that a loss refers to, such as a criterion with a memory bank, to evaluation mode."""
-    values = [getattr(loss, "__self__", loss), *get_variables(loss).values()]
-    criteria = [value for value in values if isinstance(value, nn.Module)]
-    switched = [
-        module for criterion in criteria for module in criterion.modules() if getattr(module, "training", False)
-    ]
+def criterion_eval_mode(task: Task) -> Iterator[None]:
+    """While the loss is scored, switch the modules that it refers to, such as a memory bank, to evaluation mode."""
+    values = [] if task.accuracy else [getattr(task.loss, "__self__", task.loss), *get_variables(task.loss).values()]
+    modules = [module for value in values if isinstance(value, nn.Module) for module in value.modules()]
+    switched = [module for module in modules if getattr(module, "training", False)]  # A frozen ScriptModule has none.
     for module in switched:
         module.training = False
     try:
