@@ -5,6 +5,7 @@ group of batches from a shared counter, whichever shard it belongs to.
 
 A loader that prefetches claims batches long before they are trained on, so claims do not show which rank is faster.
 A rank therefore gets more steps than DDP gives it only as far as the steps that the ranks have finished justify that.
+A loop without optimizer steps gets DDP's shares.
 
 Some steps are not shared. Each rank makes its own first step, so that a script can rely on having trained. It also
 takes its own batches after the last step that is whole in all shards, because only its loop knows what to do there.

@@ -24,6 +24,7 @@ from ..errors import ArgumentError
 from ..host.process_state import SharedContext
 from .context import OPEN_CONTEXTS
 from .epoch_checks import AccumulationCheck
+from .loop_checks import get_parameters
 from .torch_optimizers import TorchOptimizers
 
 Items = Iterator[tuple[int, Any]]
@@ -112,9 +113,12 @@ class RateCheck:
         rules = (context.rule for context in OPEN_CONTEXTS.copy())
         if any(isinstance(rule, TorchOptimizers) and scheduler in rule.schedulers for rule in rules):
             return
+        optimizer = getattr(scheduler, "optimizer", None)
+        if optimizer is not None and not list(get_parameters(optimizer)):  # It only computes a built-in rule's rates.
+            return
         if scheduler._is_initial:  # The constructor calls step().
-            self._created.add(id(scheduler.optimizer))
-        elif id(getattr(scheduler, "optimizer", None)) not in self._created:
+            self._created.add(id(optimizer))
+        elif id(optimizer) not in self._created:
             self._stepped.append(type(scheduler).__name__)
 
     def report(self) -> tuple[Any, ...]:
@@ -131,12 +135,13 @@ def check_reports(fields: Iterable[tuple[Any, ...]]) -> None:
         if report.scheduler is not None:
             raise ArgumentError(
                 f"The loop's body calls {report.scheduler}.step(), {OWN_STEPS} Remove that call, and pass "
-                "on_step=scheduler.step to context.enumerate. Step a scheduler that counts epochs after the loop."
+                "on_step=scheduler.step to context.enumerate. Step a scheduler that counts epochs or needs a metric "
+                "after the loop."
             )
     if _counts_own_steps(reports):
         raise ArgumentError(
-            f"The loop's body sets the learning rate from a counter, {OWN_STEPS} Compute the rate from the index that "
-            "context.enumerate yields, or move the counter and the rate into its on_step= function."
+            f"The loop's body sets the learning rate from a counter, {OWN_STEPS} Move the counter and the rate into "
+            "the on_step= function of context.enumerate."
         )
 
 
@@ -147,8 +152,7 @@ def _counts_own_steps(reports: list[Report]) -> bool:
     if len(set(common)) < 2 or any(history[: len(common)] != common for history in histories):
         return False
     steps = {pair for report, history in zip(reports, histories) for pair in zip(array("q", report.indices), history)}
-    follows_index = len(steps) == len({index for index, _ in steps})
-    return not follows_index and len({history[-1] for history in histories}) > 1
+    return len(steps) > len({index for index, _ in steps})  # Some index has had two rates.
 
 
 def _read_rate(rate: Any) -> float:

@@ -154,19 +154,23 @@ def test_schedule_that_does_not_count_the_ranks_steps_is_accepted(loop, monkeypa
     assert run_ranks(monkeypatch, loop) == [None, None]
 
 
-def test_scheduler_that_the_context_steps_is_accepted(monkeypatch):
+@pytest.mark.parametrize("options", [{}, {"rule": lu.rules.SGD(0.01)}], ids=["optimizer", "rule"])
+def test_scheduler_that_the_context_steps_is_accepted(options, monkeypatch):
     def loop(context, optimizer, step):
         for _ in context.enumerate(range(30)):
             straggle(context, 1)
-            step()
+            context._model(torch.ones(1, 1)).sum().backward() if options else step()
 
-    assert run_ranks(monkeypatch, loop, scheduler=partial(lr_scheduler.ExponentialLR, gamma=0.9)) == [None, None]
+    scheduler = partial(lr_scheduler.ExponentialLR, gamma=0.9)
+    assert run_ranks(monkeypatch, loop, scheduler=scheduler, **options) == [None, None]
 
 
 @pytest.mark.parametrize(
     ("fast", "slow", "is_rejected"),
     [
         ([0, 1, 2, 3, 4, 5], [0, 1], True),
+        ([0, 1, 1, 1, 1, 1], [0, 1], False),  # A warm-up that is too short to differ from DDP's.
+        ([0, 1, 2, 2, 2, 1], [0, 1], True),  # The final rates are equal.
         ([0, 1, 1, 2, 2, 3], [0, 2], False),  # The index.
         ([0, 2, 3, 4, 5, 7], [1, 6], False),  # The clock.
         ([0, 0, 0, 0, 1, 1], [0, 0], False),  # One rank has lowered its rate after a NaN.
