@@ -19,6 +19,22 @@ def call_train(model: nn.Module) -> None:
         model.train(True)
 
 
+def get_modes(model: nn.Module) -> dict[nn.Module, bool]:
+    """Return whether each module of a model is in training mode, with parents before their children."""
+    return {module: module.training for module in model.modules()}
+
+
+def set_modes(modes: dict[nn.Module, bool]) -> None:
+    """Switch modules to the given modes through their methods, so that an override can undo its earlier changes."""
+    for module, is_training in modes.items():
+        if is_training and not module.training:
+            call_train(module)
+        elif module.training and not is_training:
+            module.eval()
+    for module, is_training in modes.items():  # An override may ignore its argument, and a module may have two parents.
+        module.training = is_training
+
+
 def enter_training_mode(model: nn.Module) -> None:
     """Call ``model.train()``, as a plain loop does.
 

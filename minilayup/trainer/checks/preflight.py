@@ -193,8 +193,9 @@ def check_score(task: Task, model: nn.Module, batch_size: int, has_state: bool =
         description = f"the {task.score_name} of {count} test samples"
         with _trial_call(description, batch, device), eval_mode(model_copy), criterion_eval_mode(task):
             score_batch(task, model_copy, batch)
-    with preserve_global_state([device]):
-        dict(compute_named_metrics(model_copy, task, batch_size, has_state))
+    if task.metrics:
+        with preserve_global_state([device]):
+            dict(compute_named_metrics(model_copy, task, batch_size, has_state))
 
 
 def has_nonfinite_values(data: Any) -> bool:

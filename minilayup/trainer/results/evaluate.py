@@ -24,6 +24,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import compress
 from statistics import fmean
 from typing import Any
@@ -47,6 +48,7 @@ from .result import Point, Result
 from .score import eval_batch_size, is_target_met, score
 
 EvaluationCallback = Callable[[Point, nn.Module], object]
+ModelBuilder = Callable[[], nn.Module]
 TRIM_ABOVE_BYTES = 2**25  # For smaller models, trimming the heap saves too little to be worth its time.
 
 
@@ -189,7 +191,7 @@ class Evaluator:
 
     def build_averaged_model(self) -> nn.Module:
         """Return the averaged model of a paused or finished run, without an evaluation."""
-        return self._average(self.take_snapshot())[0]
+        return self._build_average(self.take_snapshot())
 
     def copy_replica(self, replica: Replica) -> nn.Module:
         """Return a model with a copy of one replica's weights and buffers, on the device of the evaluations."""
@@ -241,7 +243,7 @@ class Evaluator:
             waiting=run.trace.waiting(run.clock.ended) if run.trace.on else [],
             masses=self._masses(),
             settings=settings,
-            model=separate_weights(self._average(final)[0]),
+            model=separate_weights(self._build_average(final)),
             trace=run.trace,
             lost_workers=dict(run.failures),
             unscored=self.unscored,
@@ -282,7 +284,7 @@ class Evaluator:
 
         is_known = self._reported is previous and is_duplicate and point.score == previous.score
         if self.on_evaluation is not None and not is_known:
-            self._report(point, self._average(final)[0])
+            self._report(point, self._build_average(final))
         return final
 
     def _discard_features(self, snapshot: Snapshot) -> None:
@@ -290,7 +292,7 @@ class Evaluator:
         run = self.run
         if run.plan.traits.collects_features:
             with preserve_global_state([self._device]):
-                run.task.loss(self._average(snapshot)[0], run.plan.load_trial_batch(self._device))
+                run.task.loss(self._build_average(snapshot), run.plan.load_trial_batch(self._device))
 
     def _report(self, point: Point, model: nn.Module) -> None:
         """Pass an evaluation to the user's callback, which may keep or modify the model."""
@@ -362,8 +364,9 @@ class Evaluator:
             scratch = [target.copy_(flat) for target, flat in zip(self._spare, snapshot.layers[0])]
             worker0_score = self._score(self._build_model(scratch, snapshot.buffers[0]))
             self._discard_features(snapshot)
-        model, drift, drift_layers = self._average(snapshot, reuse=self.on_evaluation is None)
-        metrics = self._measure(model)
+        build_model, drift, drift_layers = self._average(snapshot, reuse=self.on_evaluation is None)
+        model = build_model()
+        metrics = self._measure(model, build_model)
         averaged_score = metrics[self.run.task.score_name]
 
         # A batch's loss is recorded before its update. When several updates complete close together, the first
@@ -407,12 +410,19 @@ class Evaluator:
         """Whether copy-on-write is safe, because a single thread, and no CUDA stream, writes to the only replica."""
         return len(self.run.trace.programs) == 1 and self.run.workers == 1 and self._device.type == "cpu"
 
-    def _average(self, snapshot: Snapshot, reuse: bool = False) -> tuple[nn.Module, float, tuple[float, ...]]:
-        """Return the averaged model, its drift and each layer's drift. ``reuse`` lets the next call overwrite it."""
+    def _build_average(self, snapshot: Snapshot) -> nn.Module:
+        build_model, _, _ = self._average(snapshot)
+        return build_model()
+
+    def _average(self, snapshot: Snapshot, reuse: bool = False) -> tuple[ModelBuilder, float, tuple[float, ...]]:
+        """Return a function that builds the averaged model, the drift and each layer's drift.
+
+        The function's models share their weights, which ``reuse`` lets the next call overwrite.
+        """
         first = snapshot.layers[0]
         if len(snapshot.layers) == 1:
             flats = [lazy_clone(flat) if self._can_share else flat.to(self._device, copy=True) for flat in first]
-            return self._build_model(flats, snapshot.buffers[0]), 0.0, (0.0,) * len(flats)
+            return partial(self._build_model, flats, snapshot.buffers[0]), 0.0, (0.0,) * len(flats)
 
         flats = self._take_layers(snapshot)
         if reuse and self._device.type == "cpu":  # New CPU memory costs page faults, whereas PyTorch caches GPU memory.
@@ -422,7 +432,7 @@ class Evaluator:
         if self.run.plan.method._broadcasts_buffers:
             del included[1:]
         buffers = combine_buffers(included, self.run.model, self._device)
-        return self._build_model(flats, buffers), drift, drift_layers
+        return partial(self._build_model, flats, buffers), drift, drift_layers
 
     def _take_layers(self, snapshot: Snapshot) -> list[Tensor]:
         """Return uninitialized flat layers for one model."""
@@ -454,14 +464,14 @@ class Evaluator:
             return score(model, self.run.task, traits.eval_batch_size or self._safe_batch_size, traits.has_state)
         return math.nan
 
-    def _measure(self, model: nn.Module) -> dict[str, float]:
+    def _measure(self, model: nn.Module, build_model: ModelBuilder) -> dict[str, float]:
         """Return all test metrics of a model, with NaN for those that a failure has left out."""
         task = self.run.task
         traits = self.run.plan.traits
         size = traits.eval_batch_size or self._safe_batch_size
         metrics = dict.fromkeys([task.score_name, "loss", *task.metrics], math.nan)
         with self._scoring():
-            metrics.update(measure(model, task, size, traits.has_state, loss_size=min(size, self._safe_batch_size)))
+            metrics.update(measure(model, build_model, task, size, min(size, self._safe_batch_size), traits.has_state))
         if self.unscored and math.isnan(metrics[task.score_name]) and self.run.budget.target is not None:
             self.run.budget.close()  # Without scores, the run cannot detect that it has reached the target.
         return metrics

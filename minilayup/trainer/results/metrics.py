@@ -7,7 +7,7 @@ they share one forward pass.
 
 import copy
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, cast
 
 from torch import Tensor, nn
@@ -15,27 +15,33 @@ from torch import Tensor, nn
 from ...errors import warn
 from ...task import Task
 from ...tasks import classification_accuracy, classification_loss
-from ...weights.copying import copy_model
 from .predictions import compute_named_metrics
 from .score import score
 
 
-def measure(model: nn.Module, task: Task, size: int, has_state: bool, loss_size: int) -> Iterator[tuple[str, float]]:
+def measure(
+    model: nn.Module, copy_model: Callable[[], nn.Module], task: Task, size: int, loss_size: int, has_state: bool
+) -> Iterator[tuple[str, float]]:
     """Yield the name and value of each test metric, so that an error loses no earlier one.
 
-    The arguments are those of `score`. A custom loss beside an accuracy gets batches of ``loss_size``, because it is
-    not known to allow the larger ones of `enlarge_eval_batch`.
+    Args:
+        model: The model to score.
+        copy_model: Function that returns the model as it was before any pass, for each further one.
+        task: The task that provides the test set and the functions.
+        size: Approximate number of samples per test batch.
+        loss_size: The same for a custom loss beside an accuracy, which may not allow `enlarge_eval_batch`.
+        has_state: As in `fit_batches`.
     """
-    scored = _copy_state(model) if task.metrics else model
     if task.accuracy is classification_accuracy and task.loss is classification_loss and not has_state:
         classifier = _AccuracyAndLoss()
-        yield "accuracy", score(scored, _with_accuracy(task, classifier), size)
+        yield "accuracy", score(model, _with_accuracy(task, classifier), size)
         yield "loss", classifier.get_loss()
     else:
         if task.accuracy is not None:  # The loss comes first, because it may read all features that hooks have stored.
-            yield "loss", _compute_loss(_copy_state(model), task, loss_size, has_state)
-        yield task.score_name, score(scored, task, size, has_state)
-    yield from compute_named_metrics(model, task, size, has_state)
+            yield "loss", _compute_loss(copy_model(), task, loss_size, has_state)
+        yield task.score_name, score(model, task, size, has_state)
+    if task.metrics:
+        yield from compute_named_metrics(copy_model(), task, size, has_state)
 
 
 class _AccuracyAndLoss:
@@ -84,8 +90,3 @@ def _with_accuracy(task: Task, accuracy: Any) -> Task:
     task = copy.copy(task)  # `dataclasses.replace` would validate the data again.
     task.accuracy = accuracy
     return task
-
-
-def _copy_state(model: nn.Module) -> nn.Module:
-    """Return a model with the same weight tensors, but its own buffers and attributes."""
-    return copy_model(model, lambda parameter: parameter.data)

@@ -27,8 +27,6 @@ def compute_named_metrics(model: nn.Module, task: Task, size: int, has_state: bo
     Raises:
         ArgumentError: If the predictions cannot be concatenated, or a metric does not return one number.
     """
-    if not task.metrics:
-        return
     pair = fit_batches(partial(_predict, model, task), task, size, has_state)
     errors = []
     for position, (name, metric) in enumerate(task.metrics.items(), start=1):

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from ...data.batches import count_samples, describe_batch, to_device
 from ...errors import ArgumentError, warn
 from ...task import Task
-from ...weights.modes import call_train
+from ...weights.modes import get_modes, set_modes
 from ...weights.replica import device_of
 
 BUILTIN_EVAL_BATCH_SIZE = 500
@@ -141,12 +141,13 @@ def _has_non_finite_loss(task: Task, model: nn.Module, batch: Any) -> bool:
 
 @contextmanager
 def eval_mode(model: nn.Module) -> Iterator[None]:
-    """Switch a model to evaluation mode, and back to training mode on exit."""
+    """Switch a model to evaluation mode, and restore each submodule's previous mode on exit."""
+    modes = get_modes(model)
     model.eval()
     try:
         yield
     finally:
-        call_train(model)
+        set_modes(modes)
 
 
 @contextmanager

@@ -31,11 +31,11 @@ one_or_several_views = pytest.mark.parametrize("views", METHODS)
 
 
 def fit(trainer, model, loss, views="several views", **options):
-    """Return the trained model. The runtime scores it without calling the loss."""
+    """Return the trained model. Evaluations do not call the loss."""
     function, method = METHODS[views]
     if trainer == "core":
         return core.train(model, loss, BATCHES, function)
-    task = make_task(model, loss, accuracy=lambda model, batch: 0.5)
+    task = make_task(model, lambda model, batch: loss(model, batch) if model.training else 0.0, accuracy=lambda *_: 0.5)
     return train(task, method, engine=trainer, **{"evaluate_every": len(X)} | options).model
 
 

@@ -81,7 +81,7 @@ def test_result_includes_updates_to_frozen_weights(engine):
 def test_checkpoint_keeps_changed_frozen_weights_and_omits_constant_ones(tmp_path):
     file = tmp_path / "result.pt"
     task = make_task(Student)
-    options = {"engine": "virtual", "save": file, "save_every": 200}
+    options = {"engine": "virtual", "save": file, "save_every": 200, "trace": False}
     uninterrupted = train(task, lu.LayUp(2), **{**options, "save": tmp_path / "uninterrupted.pt"})
     train(task, lu.LayUp(2), **{**options, "samples": 200})
     assert file.stat().st_size < 40_000  # the large layer has 160,000 bytes
