@@ -165,7 +165,7 @@ def train_until_interrupted(engine, method):
     calls = itertools.count()
 
     def loss(module, batch):
-        if next(calls) == 1:  # Call 0 is the preflight check, before any thread starts.
+        if module.training and next(calls) == 1:  # Call 0 is the preflight check, before any thread starts.
             print("started", flush=True)
         return lu.tasks.classification_loss(module, batch)
 
