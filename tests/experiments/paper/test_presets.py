@@ -105,12 +105,14 @@ def test_foreign_claims_file_is_not_overwritten(invoke, tmp_path):
 
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
-def test_1024_workers_fit_in_1300_megabytes():
+def test_each_of_1024_workers_adds_at_most_640_kilobytes():
+    """A worker takes 610 kB. The memory of the process itself depends on the CPU, so a small run subtracts it."""
     script = (
         "import minilayup as lu\n"
         "task = lu.tasks.fashion_mnist('small-mlp')\n"
-        "lu.train(task, lu.LayUp(1024), samples=2048 * 32, batch_size=32, engine='virtual', progress=False)\n"
-        "print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
+        "for workers in (2, 1024):\n"
+        "    lu.train(task, lu.LayUp(workers), samples=workers * 64, batch_size=32, engine='virtual', progress=False)\n"
+        "    print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
     )
-    kilobytes = int(subprocess.run([sys.executable, "-c", script], capture_output=True, check=True).stdout)
-    assert kilobytes * 1024 <= 1.3e9
+    small, large = map(int, subprocess.check_output([sys.executable, "-c", script]).split())
+    assert (large - small) / 1024 <= 640
