@@ -185,7 +185,7 @@ def critical_rate(
     return Critical(
         method=str(method),
         task=task.name,
-        metric="accuracy" if task.accuracy else "loss",
+        metric=task.score_name,
         target=target,
         samples=samples,
         seeds=run_seeds,

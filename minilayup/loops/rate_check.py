@@ -33,7 +33,7 @@ OWN_STEPS = "so the schedule follows each rank's own number of steps instead of 
 
 
 class Report(NamedTuple):
-    """What one rank has observed in its loop's body.
+    """The scheduler steps and learning rates that one rank has observed in its loop's body.
 
     Attributes:
         scheduler: The class of a scheduler that the body has stepped, or None.

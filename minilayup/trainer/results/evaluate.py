@@ -459,25 +459,29 @@ class Evaluator:
 
     def _score(self, model: nn.Module) -> float:
         """Return a model's test score, or NaN on failure."""
-        traits = self.run.plan.traits
         with self._scoring():
-            return score(model, self.run.task, traits.eval_batch_size or self._safe_batch_size, traits.has_state)
+            return score(model, self.run.task, self._batch_size, self.run.plan.traits.has_state)
         return math.nan
 
     def _measure(self, model: nn.Module, build_model: ModelBuilder) -> dict[str, float]:
         """Return all test metrics of a model, with NaN for those that a failure has left out."""
         task = self.run.task
-        traits = self.run.plan.traits
-        size = traits.eval_batch_size or self._safe_batch_size
+        has_state = self.run.plan.traits.has_state
+        loss_size = min(self._batch_size, self._default_batch_size)
         metrics = dict.fromkeys([task.score_name, "loss", *task.metrics], math.nan)
         with self._scoring():
-            metrics.update(measure(model, build_model, task, size, min(size, self._safe_batch_size), traits.has_state))
+            metrics.update(measure(model, build_model, task, self._batch_size, loss_size, has_state))
         if self.unscored and math.isnan(metrics[task.score_name]) and self.run.budget.target is not None:
             self.run.budget.close()  # Without scores, the run cannot detect that it has reached the target.
         return metrics
 
     @property
-    def _safe_batch_size(self) -> int:
+    def _batch_size(self) -> int:
+        """The test batch size that the checks before training have chosen, which may exceed the default."""
+        return self.run.plan.traits.eval_batch_size or self._default_batch_size
+
+    @property
+    def _default_batch_size(self) -> int:
         return eval_batch_size(self.run.task, self.run.budget.batch_size // self.run.plan.micro_batches)
 
     @contextmanager

@@ -20,13 +20,13 @@ from .score import score
 
 
 def measure(
-    model: nn.Module, copy_model: Callable[[], nn.Module], task: Task, size: int, loss_size: int, has_state: bool
+    model: nn.Module, build_model: Callable[[], nn.Module], task: Task, size: int, loss_size: int, has_state: bool
 ) -> Iterator[tuple[str, float]]:
     """Yield the name and value of each test metric, so that an error loses no earlier one.
 
     Args:
         model: The model to score.
-        copy_model: Function that returns the model as it was before any pass, for each further one.
+        build_model: Function that returns the model as it was before any pass, for each further one.
         task: The task that provides the test set and the functions.
         size: Approximate number of samples per test batch.
         loss_size: The same for a custom loss beside an accuracy, which may not allow `enlarge_eval_batch`.
@@ -38,10 +38,10 @@ def measure(
         yield "loss", classifier.get_loss()
     else:
         if task.accuracy is not None:  # The loss comes first, because it may read all features that hooks have stored.
-            yield "loss", _compute_loss(copy_model(), task, loss_size, has_state)
+            yield "loss", _compute_loss(build_model(), task, loss_size, has_state)
         yield task.score_name, score(model, task, size, has_state)
     if task.metrics:
-        yield from compute_named_metrics(copy_model(), task, size, has_state)
+        yield from compute_named_metrics(build_model(), task, size, has_state)
 
 
 class _AccuracyAndLoss:
