@@ -72,6 +72,7 @@ def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson
     [
         ("2b3db846", "04", ["3", "1", "0"]),
         ("d3cc9300", "04", ["3", "1", "0"]),
+        ("8aaa8b0d", "04", ["3", "1", "0"]),
     ],
 )
 def test_grade_book_of_format_3_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):
