@@ -56,7 +56,7 @@ def draw_curves(
     if not reached:
         return
 
-    _fit_horizontal_axis(axes, first=min(map(min, reached.values())))
+    _fit_horizontal_axis(axes, first=min(map(min, reached.values())), last=max(map(max, reached.values())))
     rows_height = min(MAX_ROWS_HEIGHT, ROW_HEIGHT * (len(reached) + 2))
     _fit_vertical_axis(axes, _find_score_range(curves, reached, target), rows_height, is_accuracy)
 
@@ -73,10 +73,22 @@ def draw_curves(
         axes.plot(reached[name], [height] * len(reached[name]), **styles[name] | row_style, markersize=4, alpha=0.7)
         if name in means:
             axes.plot(means[name], height, **row_style, marker="|", markersize=10, markeredgewidth=1.5, color=ink)
+        _name_row(axes, name, reached[name], height)
 
 
-def _fit_horizontal_axis(axes: Axes, first: float) -> None:
-    """Spread out the crossings if the ``first`` of them is early, and keep the end of the runs in view."""
+def _name_row(axes: Axes, name: str, positions: Sequence[float], height: float) -> None:
+    """Write a method's name beside its crossings, on the side that has more room."""
+    to_fraction = axes.transScale + axes.transLimits
+    (start, _), (end, _) = to_fraction.transform([(min(positions), 0), (max(positions), 0)])
+    x, offset, alignment = (start, -6, "right") if start > 1 - end else (end, 6, "left")
+    style: dict[str, Any] = {"ha": alignment, "va": "center", "size": "small", "parse_math": False}
+    axes.annotate(name, (x, height), (offset, 0), "axes fraction", "offset points", **style)
+
+
+def _fit_horizontal_axis(axes: Axes, first: float, last: float) -> None:
+    """Spread out the crossings if the ``first`` of them is early, and keep the ``last`` and the curves in view."""
+    axes.update_datalim([(last, 0)], updatey=False)  # A run that stops at the target can outlast the curves.
+    axes.autoscale_view(scaley=False)
     end = axes.dataLim.x1
     if not 0 < first < EARLY * end:
         return
@@ -93,7 +105,7 @@ def _find_score_range(
     """Return the range of scores that covers each method's approach to the target, and all of its later scores."""
     scores = [target]
     for name, (positions, mean, low, high) in curves.items():
-        first = min(reached.get(name, positions[-1:]))
+        first = min([*reached.get(name, []), positions[-1]])
         scores += [np.interp(APPROACH * first, positions, mean), *low[positions >= first], *high[positions >= first]]
     finite = [score for score in scores if math.isfinite(score)]
     margin = 0.04 * (max(finite) - min(finite) or 1)

@@ -5,7 +5,6 @@ import html
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import compress
 from pathlib import Path
 from statistics import fmean, mode, stdev
 from typing import Any
@@ -34,8 +33,8 @@ COLUMN_LEGEND = (
     "between replicas. '(2 of 3)' means that two of three runs reached the target."
 )
 VERDICT_NOTE = (
-    " Each method is tested against the best, paired by seed. Unless the best wins every test, they are corrected "
-    f"for the number of methods. 'unclear' means not significant (p >= {SIGNIFICANCE_LEVEL})."
+    " Each method is tested against the best, paired by seed, with a correction for the number of pairs of methods. "
+    f"'unclear' means not significant (p >= {SIGNIFICANCE_LEVEL})."
 )
 BOUND_NOTE = (
     "A run had only its untrained score before it met the target, so its time is an upper bound ('≤') and the methods "
@@ -142,14 +141,15 @@ class Comparison:
         count = 0
         for run in self.results[method]:
             first = run._find_target(self.target, self.hold)
-            if first is not None and _find_stop(run) is None:
+            if first is not None and not _has_own_target(run):
                 later = run.points[first:]
                 count += not all(is_target_met(point.score, self.target, run.metric == "accuracy") for point in later)
         return count
 
     def _list_final_runs(self, method: str) -> list[Result]:
+        """Return the runs that give a method's final score and its curve: the whole runs, or all if none is whole."""
         runs = self.results[method]
-        return list(compress(runs, _mark_final_runs(runs)))
+        return [run for run in runs if not _has_own_target(run)] or runs
 
     def _list_non_finite_methods(self) -> list[str]:
         """Return the methods of which a run has ended with a NaN or infinite score."""
@@ -514,29 +514,17 @@ class Comparison:
     def mean_curve(self, method: str, x: str = "samples", metric: str | None = None) -> tuple[Any, Any, Any, Any]:
         """Interpolate a method's learning curves onto a common grid of "samples", "updates" or "seconds".
 
-        The grid consists of the evaluations of all runs, and a shorter run keeps its final score. If some runs stopped
-        at the target, then after the last of them only the runs that give the `final` score count.
+        The curve averages the same runs as the `final` score, so it ends at that score. The grid consists of their
+        evaluations, and a shorter run keeps its final score.
 
         Returns:
             Four arrays of equal length: the grid, and the mean, minimum and maximum over seeds of the test score, or
             of the test metric that ``metric`` names.
         """
-        runs = self.results[method]
-        curves = []
-        stops = []
-        for run in runs:
-            positions, scores = run.curve(x, metric)
-            if (stop := _find_stop(run)) is not None:
-                stops.append(positions[stop])
-                del positions[stop + 1 :], scores[stop + 1 :]
-            curves.append((positions, scores))
-
+        curves = [run.curve(x, metric) for run in self._list_final_runs(method)]
         grid = np.unique(np.concatenate([positions for positions, _ in curves]))
         table = np.array([np.interp(grid, *curve) for curve in curves])
-        is_counted = np.logical_or.outer(_mark_final_runs(runs), grid <= max(stops, default=math.inf))
-        low = table.min(0, where=is_counted, initial=math.inf)
-        high = table.max(0, where=is_counted, initial=-math.inf)
-        return grid, table.mean(0, where=is_counted), low, high
+        return grid, table.mean(0), table.min(0), table.max(0)
 
     def rows(self) -> list[dict[str, Any]]:
         """Return one flat dictionary per run for further analysis.
@@ -597,21 +585,9 @@ def has_graphs(run: Result) -> bool:
     return bool(run.settings.get("cuda_graphs", False))
 
 
-def _mark_final_runs(runs: Sequence[Result]) -> list[bool]:
-    """Return whether each run gives a final score. Those with their own ``target=`` do only if there are no others."""
-    is_whole = [run.settings.get("target") is None for run in runs]
-    return is_whole if any(is_whole) else [True] * len(runs)
-
-
-def _find_stop(run: Result) -> int | None:
-    """Return the index of the evaluation at which a run met its own ``target=`` and stopped, or None.
-
-    Most runs of `minilayup race` stop so. One more evaluation can follow, of the batches that were still in progress.
-    """
-    target = run.settings.get("target")
-    hold = run.settings.get("hold", 1)
-    first = None if target is None else run._find_target(target, hold)
-    return None if first is None else first + hold - 1
+def _has_own_target(run: Result) -> bool:
+    """Return whether a run was told to stop at a target, as most runs of `minilayup race` are."""
+    return run.settings.get("target") is not None
 
 
 def _format_diagnostics(runs: Sequence[Result]) -> list[str]:

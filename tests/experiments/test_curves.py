@@ -70,9 +70,43 @@ def test_infinite_loss_is_not_drawn_as_a_number():
     assert [mean[-1], low[-1], high[-1]] == [np.inf, 3.0, np.inf]
 
 
-def test_mean_curve_has_all_runs_until_the_last_stop_and_ends_at_the_final_score():
-    whole, *others = runs_with_scores([0.1, 0.3, 0.6, 0.9], [0.1, 0.6, 0.4], [0.1, 0.0, 0.0, 0.0])
-    others = [replace(run, settings={**run.settings, "target": 0.5}) for run in others]
-    comparison = lu.Comparison("title", {"m": [whole, *others]}, target=0.5)
-    assert list(comparison.mean_curve("m")[1]) == pytest.approx([0.1, 0.3, 0.6, 0.9])
-    assert comparison.final("m") == "90.0%"
+def stop_at(target, runs):
+    return [replace(run, settings={**run.settings, "target": target}) for run in runs]
+
+
+@pytest.mark.parametrize("x", ["seconds", "samples"])
+@pytest.mark.parametrize(
+    "stopped", [[0.1, 0.6], [0.1, 0.6, 0.4], [0.1, 0.0, 0.0, 0.0], [0.1, 0.1, 0.1, 0.1, 0.1, 0.5]], ids=str
+)
+def test_runs_that_stop_at_the_target_neither_move_the_end_of_a_curve_nor_make_it_jump(stopped, x):
+    whole = runs_with_scores([0.1, 0.3, 0.6, 0.9], [0.1, 0.5, 0.6, 0.7])
+    comparison = lu.Comparison("title", {"m": [*whole, *stop_at(0.5, runs_with_scores(stopped))]}, target=0.5)
+    assert list(comparison.mean_curve("m", x)[1]) == pytest.approx([0.1, 0.4, 0.6, 0.8])
+    assert comparison.final("m").startswith("80.0%")
+
+
+def test_curve_ends_at_the_final_score_if_every_run_stops_at_the_target():
+    runs = stop_at(0.5, runs_with_scores([0.1, 0.6, 0.7], [0.1, 0.2, 0.5, 0.6]))  # Batches were still in progress.
+    comparison = lu.Comparison("title", {"m": runs}, target=0.5)
+    assert comparison.mean_curve("m")[1][-1] == pytest.approx(0.65)
+    assert comparison.final("m").startswith("65.0%")
+
+
+@pytest.mark.parametrize("late", [2.9, 30.0])
+def test_crossing_after_the_end_of_the_curves_stays_in_view(late):
+    axes, _ = plot({"m": [*runs_with_times(1.0), *stop_at(0.5, runs_with_times(late))]}, target=0.5)
+    assert axes.get_xlim()[1] > late
+
+
+@pytest.mark.parametrize("end", [9, 100], ids=["linear", "log"])
+def test_each_row_has_its_name_inside_the_plot_and_clear_of_its_marks(end):
+    times = {"$early$": (3.0, 3.2), "late": (0.9 * end, 0.95 * end)}
+    axes, _ = plot({name: extend(runs_with_times(*each), end) for name, each in times.items()}, target=0.5)
+    axes.figure.draw_without_rendering()
+    rows = [line for line in axes.lines if line.get_linestyle() == "None" and len(line.get_xdata()) == 2]
+    assert [text.get_text() for text in axes.texts[1:]] == list(times)
+    for text, row in zip(axes.texts[1:], rows, strict=True):
+        name, marks = text.get_window_extent(), row.get_window_extent()
+        assert name.y0 < marks.y0 + marks.height / 2 < name.y1
+        assert axes.bbox.x0 < name.x0 < name.x1 < axes.bbox.x1
+        assert not name.overlaps(marks)
