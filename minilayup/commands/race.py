@@ -9,7 +9,7 @@ import typer
 from ..experiments.race import preview, runner
 from ..experiments.race.cpu_headroom import check_cpu_headroom
 from ..experiments.race.replay import encode_race
-from ..experiments.race.verdict import RULE, STRAGGLER_NOTE, TABLE_NOTE, format_headline, judge_race
+from ..experiments.race.verdict import RULE, STRAGGLER_NOTE, TABLE_NOTE, describe_race, judge_race
 from ..experiments.sweep import Sweep
 from .common import (
     ENGINE_HELP,
@@ -125,7 +125,7 @@ def _run_preview(preview_race: Sweep) -> None:
     finally:
         if preview_race.finished:
             typer.echo()
-            _print_paragraphs([*(standings.describe() for standings in judge_race(preview_race)), PREVIEW_NOTE])
+            _print_paragraphs([*describe_race(judge_race(preview_race)), PREVIEW_NOTE])
 
 
 def render_preview(preview_race: Sweep) -> str:
@@ -134,10 +134,10 @@ def render_preview(preview_race: Sweep) -> str:
         return ""
     conditions = judge_race(preview_race)
     parts = [
-        f"<h1>Simulated preview</h1><h2>{format_headline(preview.TARGET, preview.WORKERS)}</h2>",
+        f"<h1>Simulated preview: {preview.WORKERS} workers</h1>",
         f"<p>{PREVIEW_NOTE} It uses a virtual clock: each worker has a simulated processor of its own, and "
         "communication is free. Real workers share this machine, so a single worker is harder to beat.</p>",
-        render_paragraphs(standings.describe() for standings in conditions),
+        render_paragraphs(describe_race(conditions)),
         render_tables(conditions),
         "<p>The replay shows only the first seed, so its order can differ from the tables, which use all seeds.</p>",
         Replay(data=encode_race(preview_race)).page(),
@@ -154,7 +154,7 @@ def print_results(full_race: Sweep) -> None:
     typer.echo()
     if full_race.finished:
         _print_paragraphs([TABLE_NOTE])
-    _print_paragraphs([standings.describe() for standings in conditions])
+    _print_paragraphs(describe_race(conditions))
 
 
 def _print_paragraphs(texts: list[str]) -> None:

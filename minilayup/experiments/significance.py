@@ -5,11 +5,9 @@ import math
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 
 import numpy as np
 lazy from scipy.special import stdtr, stdtrit
-lazy from scipy.stats import studentized_range  # The import takes a second.
 
 SIGNIFICANCE_LEVEL = 0.05
 POWER = 2 / 3  # A number of seeds suffices if it detects a difference with this probability.
@@ -22,7 +20,7 @@ class Verdict:
 
     Attributes:
         by_time: Whether methods were ranked by time to target. Otherwise they were ranked by final score.
-        p_value: The p-value of the difference from the best method, or None for the best method itself.
+        p_value: The corrected p-value of the difference from the best method, or None for the best method itself.
     """
 
     by_time: bool
@@ -44,9 +42,12 @@ class Verdict:
         return f"{label}, p {p_value}"
 
 
-def half_width(deviation: float, seeds: int) -> float:
-    """Return the half-width t · s / √n of a mean's 95% Student's t interval, for s = ``deviation``, n = ``seeds``."""
-    return float(stdtrit(seeds - 1, 0.975)) * deviation / math.sqrt(seeds)
+def half_width(deviation: float, seeds: int, level: float = SIGNIFICANCE_LEVEL) -> float:
+    """Return the half-width t · s / √n of a mean's Student's t interval, for s = ``deviation``, n = ``seeds``.
+
+    The interval misses the true mean with probability ``level``, so the default is a 95% interval.
+    """
+    return float(stdtrit(seeds - 1, 1 - level / 2)) * deviation / math.sqrt(seeds)
 
 
 def log_time(seconds: float) -> float:
@@ -70,15 +71,11 @@ def estimate_ratio(logs: Sequence[float]) -> tuple[float, float, float]:
 class PairedTest:
     """The test for differences between several methods, from which all tables and verdicts follow.
 
-    Values are paired by seed, because runs with one seed share their initial weights and sample order. Two methods
-    differ if both a paired t-test and Tukey's test with seeds as blocks say so. Tukey's test corrects for the number
-    of pairs, but assumes equal variances. For two methods the tests coincide.
+    Each pair of methods has a t-test on its own differences, so the noise of a third method has no effect on it.
+    Values are paired by seed, because runs with one seed share their initial weights and sample order.
 
-    A winner is a method that is ahead of all others in their t-tests. Its pairs need no correction, because one
-    failed test is enough to reject that claim.
-
-    If all methods are equally good, about 5% of comparisons report a significant difference. Unequal variances raise
-    this rate, to 10% for 17 methods whose noise differs threefold.
+    P-values and intervals have the Bonferroni correction for the number of pairs. All pairs count, because the results
+    decide which method is the best. If all methods are equally good, at most 5% of comparisons report a difference.
 
     Args:
         values: One value per seed for each method, in the same seed order. Requires two or more methods and seeds.
@@ -92,47 +89,46 @@ class PairedTest:
         self._values = values
         select_best = min if least else max
         self.best = select_best(values, key=lambda name: statistics.fmean(values[name]))
-        self._methods = len(values)
+        self._pairs = math.comb(len(values), 2)
         self._seeds = len(values[self.best])
 
-        table = np.array(list(values.values()))
-        residuals = table - table.mean(axis=1, keepdims=True) - table.mean(axis=0) + table.mean()
-        self._pooled_deviation = math.sqrt(np.sum(residuals**2) / self._count_degrees_of_freedom(self._seeds))
-
-        leads = [self._subtract(name, self.best) for name in values if name != self.best]
-        self._has_winner = all(_run_t_test(*lead, self._seeds) < SIGNIFICANCE_LEVEL for lead in leads)
-
     def compute_p_value(self, first: str, second: str) -> float:
-        """Return the p-value of the difference between two methods."""
-        mean, deviation = self._subtract(first, second)
-        p_value = _run_t_test(mean, deviation, self._seeds)
-        return max(p_value, self._run_tukey_test(mean, self._seeds)) if self._is_corrected(first, second) else p_value
+        """Return the corrected p-value of the difference between two methods."""
+        return min(1.0, self._pairs * self._run_t_test(first, second))
 
     def estimate_difference(self, first: str, second: str) -> tuple[float, float, float]:
         """Return the mean of ``first - second``, and the 95% interval that excludes 0 if the two methods differ."""
         mean, deviation = self._subtract(first, second)
-        half = half_width(deviation, self._seeds)
-        if self._is_corrected(first, second):
-            distance = _find_critical_range(self._methods, self._count_degrees_of_freedom(self._seeds))
-            half = max(half, distance * self._pooled_deviation / math.sqrt(self._seeds))
+        half = half_width(deviation, self._seeds, SIGNIFICANCE_LEVEL / self._pairs)
         return mean, mean - half, mean + half
 
     def count_seeds(self, first: str, second: str, difference: float) -> int:
         """Estimate how many seeds detect a true ``difference`` between two methods with probability `POWER`."""
         _, deviation = self._subtract(first, second)
-        # The few differences of one pair can be close together by chance.
-        deviation = max(deviation, math.sqrt(2) * self._pooled_deviation)
 
         def is_enough(seeds: int) -> bool:
             measured = difference - statistics.NormalDist().inv_cdf(POWER) * deviation / math.sqrt(seeds)
-            if measured <= half_width(deviation, seeds):
-                return False
-            return self._run_tukey_test(measured, seeds) < SIGNIFICANCE_LEVEL
+            return measured > half_width(deviation, seeds, SIGNIFICANCE_LEVEL / self._pairs)
 
-        limit = 2
-        while limit < MAX_SEEDS and not is_enough(limit):
-            limit *= 2
-        return bisect.bisect_left(range(limit), True, lo=limit // 2 + 1, key=is_enough)
+        return bisect.bisect_left(range(MAX_SEEDS), True, lo=2, key=is_enough)
+
+    def list_leaders(self) -> list[str]:
+        """Return the winner, or else all methods that are not significantly behind the best one.
+
+        A winner is ahead of all others in their t-tests. That claim needs no correction, because one failed test is
+        enough to reject it.
+        """
+        others = [name for name in self._values if name != self.best]
+        if all(self._run_t_test(name, self.best) < SIGNIFICANCE_LEVEL for name in others):
+            return [self.best]
+        return [name for name in self._values if self.compute_p_value(name, self.best) >= SIGNIFICANCE_LEVEL]
+
+    def _run_t_test(self, first: str, second: str) -> float:
+        """Return the two-sided p-value of a paired t-test, without a correction."""
+        mean, deviation = self._subtract(first, second)
+        if deviation == 0:  # The t statistic is undefined.
+            return 0.0 if mean else 1.0
+        return 2 * float(stdtr(self._seeds - 1, -abs(mean) * math.sqrt(self._seeds) / deviation))
 
     def _subtract(self, first: str, second: str) -> tuple[float, float]:
         """Return the mean and the standard deviation of two methods' differences, ignoring rounding in the latter."""
@@ -141,33 +137,3 @@ class PairedTest:
         differences = np.subtract(ours, theirs)
         is_constant = np.ptp(differences) <= 1e-12 * np.abs([ours, theirs]).max()
         return float(differences.mean()), 0.0 if is_constant else float(differences.std(ddof=1))
-
-    def _is_corrected(self, first: str, second: str) -> bool:
-        _, deviation = self._subtract(first, second)
-        return deviation > 0 and not (self._has_winner and self.best in (first, second))
-
-    def _count_degrees_of_freedom(self, seeds: int) -> int:
-        return (self._methods - 1) * (seeds - 1)
-
-    def _run_tukey_test(self, difference: float, seeds: int) -> float:
-        """Return the probability that the best and worst of equally good methods are more than ``difference`` apart."""
-        distance = abs(difference) * math.sqrt(seeds) / self._pooled_deviation if self._pooled_deviation else math.inf
-        return _compute_range_p_value(distance, self._methods, self._count_degrees_of_freedom(seeds))
-
-
-def _run_t_test(mean: float, deviation: float, seeds: int) -> float:
-    """Return the two-sided p-value of a paired t-test, from the mean and standard deviation of the differences."""
-    if deviation == 0:  # The t statistic is undefined.
-        return 0.0 if mean else 1.0
-    return 2 * float(stdtr(seeds - 1, -abs(mean) * math.sqrt(seeds) / deviation))
-
-
-@lru_cache(maxsize=4096)  # One evaluation takes 20 ms.
-def _compute_range_p_value(distance: float, groups: int, degrees_of_freedom: int) -> float:
-    return float(studentized_range.sf(distance, groups, degrees_of_freedom))
-
-
-@lru_cache
-def _find_critical_range(groups: int, degrees_of_freedom: int) -> float:
-    """Return the distance between two means, in standard errors, above which Tukey's test finds a difference."""
-    return float(studentized_range.isf(SIGNIFICANCE_LEVEL, groups, degrees_of_freedom))

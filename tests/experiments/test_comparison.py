@@ -7,7 +7,9 @@ from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
 
+import numpy as np
 import pytest
+from scipy import stats
 
 import minilayup as lu
 from minilayup.display.table import Table
@@ -279,17 +281,31 @@ def test_verdict_names_a_baseline_that_missed_the_target() -> None:
     )
 
 
+def test_erratic_method_does_not_widen_the_interval_of_a_steady_lead() -> None:
+    def describe(rival):
+        times = {"DDP": (0.94, 0.97, 0.68, 0.94), "LayUp": (0.52, 0.56, 0.43, 0.59), "rival": rival}
+        times |= {"a": (0.95, 1.0, 0.7, 0.99), "b": (1.0, 1.1, 0.8, 1.1)}
+        return str(lu.Comparison("title", {name: runs_with_times(*each) for name, each in times.items()}, target=0.5))
+
+    logs = np.log([(0.94, 0.97, 0.68, 0.94), (0.52, 0.56, 0.43, 0.59)])
+    low, high = np.exp(stats.ttest_rel(*logs).confidence_interval(1 - 0.05 / 10))
+    for rival in (1.2, 1.3, 0.9, 1.3), (0.4, 3.0, 0.5, 2.0):
+        assert f"LayUp is 1.68 times as fast as DDP to 50% accuracy (95% interval {low:.2f}–{high:.2f})" in describe(
+            rival
+        )
+
+
 @pytest.mark.parametrize(
-    ("rival", "verdict", "sentence"),
+    ("baseline", "verdict", "sentence"),
     [
-        ((105, 22, 50), "unclear", "LayUp against DDP is inconclusive"),
-        ((105, 160, 230), "slower", "LayUp is 1.70 times"),
+        ((44, 50, 83), "unclear", "LayUp against DDP is inconclusive"),  # Without the correction, p is 0.02.
+        ((44, 60, 83), "slower", "LayUp is 1.70 times"),
     ],
 )
-def test_sentences_and_table_follow_from_one_test(rival, verdict, sentence) -> None:
-    times = {"DDP": (44, 60, 83), "PD-ASGD": rival, "LayUp": (24, 35, 53)}
+def test_sentences_and_table_follow_from_one_test(baseline, verdict, sentence) -> None:
+    times = {"DDP": baseline, "PD-ASGD": (105, 160, 230), "LayUp": (24, 35, 53)}
     comparison = lu.Comparison("title", {name: runs_with_times(*each) for name, each in times.items()}, target=0.5)
-    assert comparison.verdicts()["DDP"].startswith(verdict)  # Tukey's test pools the noise of an erratic PD-ASGD.
+    assert comparison.verdicts()["DDP"].startswith(verdict)
     assert comparison.verdicts()["DDP"] in str(comparison.table())
     assert sentence in str(comparison)
     assert sentence in comparison._repr_html_()

@@ -18,7 +18,7 @@ from ..sweep import Sweep
 from ..trials import Trial, run_all
 from .runner import RATES
 from .tuned import read_tuned
-from .verdict import CONDITION_LABELS, SLOWDOWN, Standings, format_headline, judge_race
+from .verdict import CONDITION_LABELS, SLOWDOWN, Standings, format_goal, judge_race
 
 WORKERS = 4
 MODEL = "small-mlp"
@@ -61,7 +61,7 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
         echo: Function that prints a piece of text without adding a newline.
     """
     echo(
-        f"{format_headline(TARGET, WORKERS)}\n"
+        f"{format_goal(TARGET)}, {WORKERS} workers\n"
         "This preview uses a virtual clock: compute time is simulated, so every machine gives the same result.\n"
         "Each method's learning rate and momentum are tuned. Communication takes no time.\n"
         "LayUp exchanges its layers in every batch (probability=1.0).\n"

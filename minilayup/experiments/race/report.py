@@ -17,7 +17,7 @@ from ...runtime.scheduling.trace import Event
 from ...trainer.results.result import Result
 from ..comparison import COLUMN_LEGEND, Comparison
 from ..sweep import Sweep
-from .verdict import RULE, STRAGGLER_NOTE, TABLE_NOTE, Standings, judge_race
+from .verdict import RULE, STRAGGLER_NOTE, TABLE_NOTE, Standings, describe_race, judge_race
 
 WIDTH = 10.4  # Inches, for two panels side by side.
 PANEL_WIDTH = 4.0  # Inches. On a page of 390 pixels, the labels of such a plot are still 12 pixels high.
@@ -33,8 +33,7 @@ TICK_STYLES = {"write": ("update", GREEN, 0.37), "put": ("send", PINK, -0.37)}
 
 TIME_CAPTION = (
     "The rows at the top mark when each run first reached the target, and the geometric mean, which is the time in the "
-    "table. Lines show the mean over seeds, and bands show the range. A line jumps where the last run has stopped at "
-    "the target, and then shows only the runs that train to the end."
+    "table. Lines show the mean of the runs that give the final accuracy, and bands show their range."
 )
 SAMPLES_CAPTION = "The same runs against samples. This ignores how long a sample takes, so it does not show the winner."
 TIMELINE_CAPTION = (
@@ -224,7 +223,7 @@ def render_page(race: Sweep, title: str = "Race", opening: str = "") -> str:
     parts = [
         f"<h1>{escape(title)}</h1>",
         render_paragraphs([STRAGGLER_NOTE]),
-        f'<div class="answer">{render_paragraphs(standings.describe() for standings in conditions)}</div>',
+        f'<div class="answer">{render_paragraphs(describe_race(conditions))}</div>',
         render_paragraphs([RULE, *race.notes]),
         render_tables(conditions),
     ]

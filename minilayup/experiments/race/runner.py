@@ -36,8 +36,8 @@ from .tuned import read_tuned
 from .verdict import SLOWDOWN, label_method
 
 TARGET = 0.80
-SEEDS = 11
-WHOLE_SEEDS = 2  # Their runs continue past the target, for the final accuracy.
+SEEDS = 13  # They find a 25% lead two times in three, even if one method is three times as erratic as the others.
+WHOLE_SEEDS = 2  # Their runs continue past the target, for the learning curves and the final accuracy.
 STOPPED_COST = 0.4  # Of a run that stops at the target, relative to a whole run. It estimates the time left.
 EVALUATE_EVERY = 1_600  # Samples. No run reaches the target that early, within the warm-up.
 WARM_UP = 2_000  # Samples, for all methods. Stale gradients do the most harm right after initialization.
@@ -139,7 +139,7 @@ def run_race(
     if positive_int("seeds", seeds) > whole_seeds:
         race.notes.append(
             f"The runs of the first {format_count(whole_seeds, 'seed')} train on all {samples:,} samples, and give the "
-            "final accuracy. The others stop at the target."
+            "learning curves and the final accuracy. The others stop at the target."
         )
     if is_gpu(resolved[0]):
         options |= {"layers": "block", "trace": False}

@@ -5,12 +5,13 @@ never has a straggler, but results.json lists it under both.
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from statistics import geometric_mean
 
 from ...display.table import Table
-from ..comparison import average_waiting, format_throughput, format_times
-from ..significance import SIGNIFICANCE_LEVEL, PairedTest
+from ..comparison import average_waiting, format_count, format_throughput, format_times
+from ..significance import SIGNIFICANCE_LEVEL, PairedTest, log_time
 from ..sweep import Sweep
 
 SLOWDOWN = 4.0  # The straggler of a race, its last worker, computes this many times slower.
@@ -30,7 +31,7 @@ TABLE_NOTE = (
     "with the range of times in parentheses. Without a time, the samples per second are those of whole runs. 'waiting' "
     "is the fraction of a run in which threads waited for each other or for a batch. A small but steady gap can be "
     "significant where a large but erratic one is not. Without a winner, 'slower' is corrected for the number of "
-    "methods. More seeds can decide a close race."
+    "pairs of methods. More seeds can decide a close race."
 )
 
 
@@ -39,9 +40,9 @@ def label_method(name: str) -> str:
     return METHOD_LABELS.get(name, name)
 
 
-def format_headline(target: float, workers: int) -> str:
-    """Return the heading that states what the preview of `minilayup race` measures."""
-    return f"Time to {target:.0%} test accuracy on Fashion-MNIST, {workers} workers"
+def format_goal(target: float) -> str:
+    """Return the heading that states what `minilayup race` measures."""
+    return f"Time to {target:.0%} test accuracy on Fashion-MNIST"
 
 
 class Standings:
@@ -54,6 +55,7 @@ class Standings:
     Attributes:
         label: The condition's display name.
         contest: The runs of the competing methods, by display name.
+        seeds: The number of seeds that any method has run with.
         seconds: The geometric mean time to the target of each method that reached it in every run, fastest first.
         samples: The same mean of the samples that each of these methods needed.
         obstacle: Why the methods cannot be ranked, or "" if they can.
@@ -70,6 +72,7 @@ class Standings:
             results={label: comparison.results[name] for name, label in names.items()},
             diverged={label: comparison.diverged[name] for name, label in names.items() if name in comparison.diverged},
         )
+        self.seeds = max(len(contest.to_target(name)) for name in contest.results)
         timed = [name for name in contest.completed if contest.has_reached_target(name)]
         timed = [name for name in timed if not contest.has_upper_bound(name)]
         seconds = {name: geometric_mean(contest.to_target(name)) for name in timed}
@@ -82,16 +85,17 @@ class Standings:
     def _find_leaders(self) -> list[str]:
         contest = self.contest
         if len(self.seconds) > 1:
-            verdicts = contest.rank()
-            return [name for name in self.seconds if not verdicts[name].is_behind]
+            times = {name: list(map(log_time, contest.to_target(name))) for name in self.seconds}
+            return PairedTest(times, least=True).list_leaders()
 
         (only,) = self.seconds
         rivals = [name for name in contest.completed if name != only and name not in contest.diverged]
         if not rivals:
             return [only]
-        test = PairedTest({name: self._list_log_samples(name) for name in (only, *rivals)}, least=True)
-        lowest_gaps = {name: test.estimate_difference(name, only)[1] for name in rivals}
-        return [only, *(name for name in rivals if lowest_gaps[name] <= 0)]
+        leaders = PairedTest(
+            {name: self._list_log_samples(name) for name in (only, *rivals)}, least=True
+        ).list_leaders()
+        return [only, *(name for name in rivals if name in leaders)]
 
     def _list_log_samples(self, name: str) -> list[float]:
         """Return the log of the samples that each run needed. A run that missed the target needs more than it had."""
@@ -100,9 +104,8 @@ class Standings:
 
     def _find_obstacle(self) -> str:
         contest = self.contest
-        seeds = {run.settings["seed"] for runs in contest.results.values() for run in runs}
         stable = [runs for name, runs in contest.results.items() if name not in contest.diverged]
-        if any(len(runs) < max(len(seeds), 1) for runs in stable):  # `rank` would leave these methods out.
+        if any(len(runs) < max(self.seeds, 1) for runs in stable):
             return "no winner, because the race stopped before every method had run with the same seeds"
         if not contest.completed:
             return "no winner, because every run diverged"
@@ -110,7 +113,7 @@ class Standings:
             return f"no winner, because {contest.format_target()} accuracy was reached too early to be timed"
         if not self.seconds:
             return f"no winner, because no method reached {contest.format_target()} accuracy in every run"
-        if len(seeds) == 1:
+        if self.seeds == 1:
             return "too close to call, because one seed cannot tell a lead from noise (raise --seeds)"
         return ""
 
@@ -216,3 +219,14 @@ def _join(names: list[str]) -> str:
 def judge_race(race: Sweep) -> list[Standings]:
     """Return the standings under each condition that a race has started."""
     return [Standings(race, condition) for condition in race.comparisons]
+
+
+def describe_race(conditions: Sequence[Standings]) -> list[str]:
+    """Return a headline that names a race's goal, data and seeds, and then the outcome under each condition."""
+    if not conditions:
+        return []
+    target = conditions[0].contest.target
+    assert target is not None
+    counts = {format_count(standings.seeds, "seed"): standings.label.lower() for standings in conditions}
+    seeds = _join([f"{count} with {label}" for count, label in counts.items()] if len(counts) > 1 else list(counts))
+    return [f"{format_goal(target)}, over {seeds}:", *(standings.describe() for standings in conditions)]

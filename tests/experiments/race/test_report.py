@@ -49,8 +49,9 @@ def test_page_explains_a_straggler_and_then_names_the_winners(monkeypatch: pytes
     monkeypatch.setattr(report, "_render_details", lambda race, comparisons: "")
     fast, slow = [4.0, 4.1, 4.2], [8.0, 8.3, 8.4]
     page = report.render_page(race_with_times(SGD=(fast, fast), A=(slow, fast), B=(slow, slow)))
-    definition, equal, slowed, *_ = re.findall("<p>(.*?)</p>", page)
+    definition, headline, equal, slowed, *_ = re.findall("<p>(.*?)</p>", page)
     assert page.index(definition) + len("A ") == page.index("straggler")
+    assert headline == "Time to 50% test accuracy on Fashion-MNIST, over 3 seeds:"
     assert equal.startswith("No straggler: single-worker SGD won")
     assert slowed.startswith("One straggler: A won")
     assert "SGD" not in re.search("<caption>One straggler.*?</table>", page, re.DOTALL)[0]

@@ -4,11 +4,13 @@ import random
 import re
 from dataclasses import replace
 
+import numpy as np
 import pytest
+from scipy import stats
 
 import minilayup as lu
 from minilayup.experiments.race import preview, runner
-from minilayup.experiments.race.verdict import Standings, judge_race
+from minilayup.experiments.race.verdict import Standings, describe_race, judge_race
 from tests.experiments.helpers import race_with_times, runs_with_scores, runs_with_times
 
 FAST, SLOW = [4.0, 4.1, 4.2], [8.0, 8.3, 8.4]
@@ -76,8 +78,15 @@ def test_verdict_counts_the_methods_of_a_wide_tie() -> None:
 
 
 def test_winner_needs_only_its_paired_tests() -> None:
-    erratic = make_runs([50.0, 70.0, 100.0])  # Tukey's test would pool this noise, and find no lead of A over B.
-    assert "A won" in judge(A=make_runs(FAST), B=make_runs([4.5, 4.6, 4.7]), C=erratic).describe()
+    standings = judge(A=make_runs(FAST), B=make_runs([4.7, 5.0, 5.5]), C=make_runs([50.0, 70.0, 100.0]))
+    assert not standings.contest.rank()["B"].is_behind  # The corrected test.
+    assert "A won" in standings.describe()
+
+
+def test_headline_of_an_interrupted_race_counts_the_seeds_of_each_condition() -> None:
+    headline, *_ = describe_race(judge_race(race_with_times(A=(FAST, FAST[:1]), B=(SLOW, SLOW[:1]))))
+    assert headline.endswith("on Fashion-MNIST, over 3 seeds with no straggler and 1 seed with one straggler:")
+    assert describe_race([]) == []
 
 
 @pytest.mark.parametrize("close", [FAST, [4.3, 3.9, 4.4]], ids=["tie", "noise"])
@@ -93,6 +102,9 @@ def test_table_bars_and_sentence_agree_with_the_significance_test(seed) -> None:
     standings = judge(**{name: make_runs([draw(1, 1.3) * 100 * 1.2**k for _ in "abc"]) for k, name in enumerate("ABC")})
     results = get_results(standings)
     behind = {name for name, verdict in standings.contest.rank().items() if verdict.is_behind}
+    fastest, *others = (np.log(standings.contest.to_target(name)) for name, _ in results)
+    if all(stats.ttest_rel(fastest, other).pvalue < 0.05 for other in others):
+        behind = {name for name, _ in results[1:]}
     assert {name for name, result in results if result == "slower"} == behind
     assert (" won in " in standings.describe()) == (len(behind) == 2)
     assert re.findall(r"(\w) +#+ \d+ s, (.+)", preview.format_bars(standings)) == results
