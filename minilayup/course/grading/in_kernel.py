@@ -20,14 +20,15 @@ from IPython.core.getipython import get_ipython
 
 from ..exercise import Verdict, is_untouched, to_builtin, to_plain
 from ..lesson import Lesson, Numbers
+from .failures import FailureTracker
 from .plain_answers import dump_answer, is_plain
 from .records import MISMATCH_NOTE
-from .shortages import ShortageTracker
 from .tables import write_atomically
 
 ANSWERS_FILE = "{}.answers"  # For an exercise, one line for each answer to check.
 VERDICT_FILE = "{}.json"
-SHORTAGES_FILE = "{}.shortages"
+FAILURES_FILE = "{}.failures"  # For an exercise, the failures that its answer may depend on.
+STATEMENTS_FILE = "failed.statements"  # One line for each statement that has failed.
 
 
 class NullStream(io.TextIOBase):
@@ -59,7 +60,7 @@ class AnswerCollector:
 
         self.shell = cast(Any, get_ipython())
         self.shell.answers = self
-        self.shortages = ShortageTracker(self.shell)
+        self.failures = FailureTracker(self.shell, self.on_failure)
         self.shell.run_line_magic("xmode", "Minimal")  # Full tracebacks are slow to format and are never shown.
         self.shell.display_formatter.format = lambda *arguments, **options: ({}, {})  # So are figures.
         self.shell.events.register("post_run_cell", self.on_cell_finished)
@@ -67,6 +68,10 @@ class AnswerCollector:
         sys.stdout = NullStream()
         sys.stderr = sys.stdout
         self.shell.ask_exit = lambda: None  # After exit(), a student would restart the kernel and continue.
+
+    def on_failure(self, statement: str, error: str) -> None:
+        """Write the first line and the error of a statement that has failed."""
+        self._append(STATEMENTS_FILE, json.dumps([statement, error]))
 
     def on_cell_finished(self, result: object = None) -> None:
         """Record the value of each ``answer_*`` variable that no longer holds its stub."""
@@ -102,16 +107,16 @@ class AnswerCollector:
 
     def on_notebook_finished(self) -> None:
         """Stop skipping statements, and raise a `ValueError` if the notebook's lesson has other exercise parameters."""
-        self.shortages.stop()
+        self.failures.stop()
         opened = [value for value in self.shell.user_ns.values() if isinstance(value, Lesson)]
         own = next((lesson for lesson in reversed(opened) if lesson.number == self.lesson.number), self.lesson)
         if any(own.exercises[id].asks != exercise.asks for id, exercise in self.lesson.exercises.items()):
             raise ValueError(MISMATCH_NOTE.format(lesson=self.lesson.number))
 
     def submit(self, id: str) -> None:
-        """Write the final answer to one exercise or its verdict, and the shortages that it may depend on."""
-        shortages = self.shortages.list_shortages(_name_variable(id))
-        write_atomically(self.folder / SHORTAGES_FILE.format(id), json.dumps(shortages).encode())
+        """Write the final answer to one exercise or its verdict, and the failures that it may depend on."""
+        failures = self.failures.list_failures(_name_variable(id))
+        write_atomically(self.folder / FAILURES_FILE.format(id), json.dumps(failures).encode())
 
         answer = (self.incomplete | self.from_checks | self.from_variables).get(id, ...)
         exercise = self.lesson.exercises[id]
@@ -125,8 +130,11 @@ class AnswerCollector:
         self._write_verdict(id, verdict)
 
     def _write_answer(self, id: str, answer: Any) -> None:
-        with open(self.folder / ANSWERS_FILE.format(id), "a", encoding="utf-8") as file:
-            file.write(f"{dump_answer(answer)}\n")
+        self._append(ANSWERS_FILE.format(id), dump_answer(answer))
+
+    def _append(self, name: str, line: str) -> None:
+        with open(self.folder / name, "a", encoding="utf-8") as file:
+            file.write(f"{line}\n")
 
     def _write_verdict(self, id: str, verdict: Verdict) -> None:
         write_atomically(self.folder / VERDICT_FILE.format(id), json.dumps(asdict(verdict)).encode())

@@ -1,8 +1,8 @@
 """Execution and checking of one submitted notebook.
 
-The notebook runs from top to bottom in a new kernel, after the lesson's setup cell. If a cell kills the kernel or
-exceeds the limit on memory or files, the notebook restarts without that cell. An answer that has passed once keeps its
-point.
+The notebook runs from top to bottom in a new kernel, after the lesson's setup cell. A statement that fails is skipped
+(see ``failures.py``). If a cell kills the kernel or exceeds the limit on memory or files, the notebook restarts without
+that cell. An answer that has passed once keeps its point.
 
 The cells that train on the learner's hardware take time, so they are skipped at first. If an answer then lacks its
 point, the notebook runs again with them. If a name is still undefined, it runs once more with the lesson's original
@@ -24,7 +24,7 @@ from ..lesson import Numbers
 from ..notebook import HARDWARE_PREFIX, WIDGET_ID, code_cells, first_line
 from .checker import Checker, CheckStopped
 from .editions import find_exercises, is_mentioned
-from .in_kernel import ANSWERS_FILE, SHORTAGES_FILE, VERDICT_FILE
+from .in_kernel import ANSWERS_FILE, FAILURES_FILE, STATEMENTS_FILE, VERDICT_FILE
 from .kernel import Kernel, KernelDied, start_kernel
 from .parameters import pass_parameters
 from .plain_answers import dump_answer
@@ -33,8 +33,8 @@ from .workspace import DEFAULT_LIMITS, Limits, Workspace, copy_files, create_wor
 
 MAX_TEXT_LENGTH = 2_000  # Characters of a note or of a verdict's field, which can quote any amount of output.
 MAX_FILE_BYTES = 10**8
-MAX_SHORTAGES = 10  # Notes for one exercise.
-SHORTAGE_NOTE = "the answer to {id} may depend on a line that could not run: "
+MAX_FAILURES = 10  # For one cell or exercise.
+UNFINISHED_HINT = "The check of your answer did not finish."
 IN_KERNEL = f"__import__('{__package__}.in_kernel', fromlist=[''])"  # Binds no name in the student's namespace.
 COLLECTOR = f"{IN_KERNEL}.get_ipython().answers"
 FINISH = f"{COLLECTOR}.on_notebook_finished()"
@@ -56,11 +56,13 @@ class Judgment:
         verdicts: The verdict for each exercise ID.
         notes: Problems that occurred while the notebook ran.
         missing: The IDs of the graded exercises that the student has worked on, but that did not pass.
+        failures: For each of those, the errors of the failed statements that its answer may depend on.
     """
 
     verdicts: dict[str, Verdict]
     notes: list[str] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
+    failures: dict[str, list[str]] = field(default_factory=dict)
 
 
 def judge(
@@ -128,7 +130,7 @@ class _NotebookRunner:
         checker: Checker,
     ) -> None:
         self.lesson = lesson
-        self.setup = f"{pass_parameters(original['setup'], lesson, numbers)}\n{COLLECTOR}.shortages.start()"
+        self.setup = f"{pass_parameters(original['setup'], lesson, numbers)}\n{COLLECTOR}.failures.start()"
         self.source_folder = source_folder
         self.limits = limits
         self.numbers = numbers
@@ -144,7 +146,7 @@ class _NotebookRunner:
         self.plain_verdicts: dict[str, dict[str, Verdict]] = {  # By exercise and answer, so that none is checked twice.
             id: {dump_answer(...): verdict} for id, verdict in self.verdicts.items()
         }
-        self.shortages: dict[str, list[str]] = {}
+        self.failures: dict[str, list[str]] = {}
 
     def run(self, cells: Iterable[str]) -> Judgment:
         """Run the cells, and then check each answer that has not passed yet."""
@@ -157,10 +159,16 @@ class _NotebookRunner:
             ):
                 self._set_up(kernel, workspace)
                 notes: list[str] = []
+                aborts: list[str] = []  # The errors that have ended a cell, whose remainder any answer may depend on.
                 try:
                     for code in steps:
-                        if error := self._run_step(kernel, workspace, code):
+                        error = self._run_step(kernel, workspace, code)
+                        for failure in _take_failed_statements(workspace.folder, code):
+                            notes += self._report(code, "failed:", failure)
+                        if error:
                             notes += self._report(code, "failed:", error)
+                            if code in self.own_cells:
+                                aborts.append(error[:MAX_TEXT_LENGTH])
                     break
                 except KernelDied as reason:
                     steps.remove(code)
@@ -169,10 +177,8 @@ class _NotebookRunner:
         attempted = [id for id in self.verdicts if self.verdicts[id].tried or is_mentioned(id, self.own_cells)]
         graded = list_graded_exercises(self.lesson)
         missing = [id for id in attempted if id in graded and not self.verdicts[id].passed]
-        for id in attempted:
-            if not self.verdicts[id].passed:
-                notes += [SHORTAGE_NOTE.format(id=id) + shortage for shortage in self.shortages.get(id, [])]
-        return Judgment(dict(self.verdicts), [note[:MAX_TEXT_LENGTH] for note in skipped + notes], missing)
+        failures = {id: self.failures.get(id, []) + aborts for id in missing}
+        return Judgment(dict(self.verdicts), [note[:MAX_TEXT_LENGTH] for note in skipped + notes], missing, failures)
 
     def _set_up(self, kernel: Kernel, workspace: Workspace) -> None:
         """Install the answer collector, run the lesson's setup cell and add the student's files."""
@@ -203,10 +209,9 @@ class _NotebookRunner:
 
     def _collect(self, id: str, folder: Path) -> None:
         """Update an exercise's verdict from the files that the kernel has written since the last call."""
-        if text := _take_file(folder / SHORTAGES_FILE.format(id)):
-            self.shortages[id] = list(map(str, json.loads(text)[:MAX_SHORTAGES]))
-        # A kernel that was killed may have left an incomplete last line.
-        if answers := _take_file(folder / ANSWERS_FILE.format(id)).split("\n")[:-1]:
+        if text := _take_file(folder / FAILURES_FILE.format(id)):
+            self.failures[id] = [str(error)[:MAX_TEXT_LENGTH] for error in json.loads(text)[:MAX_FAILURES]]
+        if answers := _take_lines(folder / ANSWERS_FILE.format(id)):
             self.verdicts[id] = self._check_plain(id, answers)
         is_decided = self.exercises[id].is_plain or self.verdicts[id].passed
         if not is_decided and (text := _take_file(folder / VERDICT_FILE.format(id))):
@@ -235,8 +240,19 @@ class _NotebookRunner:
 
 
 def _explain_unfinished(error: str) -> Verdict:
-    hint = "The check of your answer did not finish."
-    return Verdict(False, "an answer that can be checked", error[:MAX_TEXT_LENGTH], hint)
+    return Verdict(False, "an answer that can be checked", error[:MAX_TEXT_LENGTH], UNFINISHED_HINT)
+
+
+def _take_failed_statements(folder: Path, cell: str) -> list[str]:
+    """Describe the statements that have failed in a cell. Of those with the same error, only the first is listed."""
+    descriptions: dict[str, str] = {}
+    for statement, error in map(json.loads, _take_lines(folder / STATEMENTS_FILE)):
+        descriptions.setdefault(error, error if statement == first_line(cell) else f"at “{statement[:80]}”, {error}")
+    return list(descriptions.values())[:MAX_FAILURES]
+
+
+def _take_lines(file: Path) -> list[str]:
+    return _take_file(file).split("\n")[:-1]  # A kernel that was killed may have left an incomplete last line.
 
 
 def _take_file(file: Path) -> str:

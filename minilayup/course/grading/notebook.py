@@ -77,7 +77,10 @@ class Notebook:
 
     @cached_property
     def _serialized_outputs(self) -> str:
-        return json.dumps(self.outputs)
+        # An error's type and message are stored apart.
+        outputs = [output for cell in self.outputs if isinstance(cell, list) for output in cell]
+        errors = [f"{each.get('ename')}: {each.get('evalue')}" for each in outputs if isinstance(each, dict)]
+        return json.dumps([self.outputs, errors])
 
 
 def read_notebook(file: Path, origin: str = "") -> Notebook:

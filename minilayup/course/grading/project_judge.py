@@ -15,8 +15,8 @@ from pathlib import Path
 from threading import Event, Lock, Semaphore
 
 from ..bundled import list_project_files, shipped_notebooks
-from ..exercise import EXPECTED_NO_ERROR, Verdict
-from .conditions import CONDITIONS, INSTALL, USE_IDLE_MACHINE, find_condition
+from ..exercise import CHECK_FAILED_HINT, EXPECTED_NO_ERROR, TIMEOUT_HINT, Verdict
+from .conditions import INSTALL, LIMITS, OUT_OF_MEMORY, USE_IDLE_MACHINE, find_condition
 from .judge import MAX_FILE_BYTES, MAX_TEXT_LENGTH, SetupFailed, Stopped
 from .packages import Package
 from .project import PACKAGE, PROJECT, Part, list_parts
@@ -33,12 +33,21 @@ VERDICT = re.compile(r"✘ Not yet\.\n  expected: (.*?)\n  yours:    (.*?)\n  hi
 NOT_ATTEMPTED = "Failed: – Not attempted"
 TIMEOUT = r"no end after \d+ seconds|none arrived|Timeout \(.*\)|[Tt]imed out.*"
 
+MISSING_RESOURCE = (
+    r"(?:\[Errno -?\d+\]|(?:OS|URL|FileNotFound)Error: |Error downloading|(?:with|No) CUDA|no NVIDIA"
+    r"|Parent directory |CalledProcessError: .*pip).*"  # From torch.save and pip.
+)
+
+# A project has no saved outputs that would show which failures the student has seen, so the error must tell.
 PROJECT_CONDITIONS = {
     TIMEOUT: USE_IDLE_MACHINE,
-    f"{TERMINATED}|crashed with exit code -9": "The machine may have run out of memory",
+    f"{TERMINATED}|crashed with exit code -9": OUT_OF_MEMORY,
     # The student has run the same tests, so a name that is missing from PyTorch or from the package is a mistake.
     r"ModuleNotFoundError: No module named '(?!(?:minilayup|mylayup|torch)\b).*": INSTALL,
-    **{pattern: advice for pattern, advice in CONDITIONS.items() if advice != INSTALL},
+    **LIMITS,
+    "MemoryError|can't allocate memory": OUT_OF_MEMORY,
+    rf".*(?=\n.*(?:{re.escape(TIMEOUT_HINT)}|{re.escape(CHECK_FAILED_HINT)}))": USE_IDLE_MACHINE,
+    MISSING_RESOURCE: "A submission has no network, no GPU and only its own files, and needs free disk space",
 }
 
 

@@ -64,8 +64,9 @@ def test_unrelated_cells_and_errors_cost_no_points(tmp_path):
     result = judge("04", [*original.values(), *student_cells], tmp_path)
     assert "04.1" in list_passed(result)
     notes = " ".join(result.notes)
-    assert all(word in notes for word in ("SyntaxError", "SystemExit"))
-    assert not any(word in notes for word in ("largest", "input", "FileNotFoundError"))
+    assert all(word in notes for word in ("SyntaxError", "FileNotFoundError"))
+    assert "“import sys” failed: at “sys.exit('done')”, SystemExit: done" in notes
+    assert not any(word in notes for word in ("largest", "input"))
 
 
 @forked
@@ -125,7 +126,7 @@ def test_neither_another_kernel_nor_a_submitted_module_replaces_the_graders(tmp_
 
 @forked
 def test_graders_own_errors_are_not_skipped(monkeypatch):
-    verdict = judge("04", ["import os\nos.mkdir('../04.1.shortages.part')\nanswer_04_1 = 8"]).verdicts["04.1"]
+    verdict = judge("04", ["import os\nos.mkdir('../04.1.failures.part')\nanswer_04_1 = 8"]).verdicts["04.1"]
     assert "IsADirectoryError" in verdict.yours
     monkeypatch.setattr("minilayup.course.grading.judge.pass_parameters", lambda *arguments: "import absent")
     with pytest.raises(SetupFailed, match="absent"):

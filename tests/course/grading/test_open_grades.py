@@ -1,4 +1,4 @@
-"""Tests that the grader's own conditions leave a grade open, and that the instructor can settle it."""
+"""Tests that a limit or a failed statement leaves a grade open, and that the instructor can settle it."""
 
 import json
 import sys
@@ -9,8 +9,10 @@ import pytest
 
 from minilayup.course.exercise import CHECK_FAILED_HINT, EXPECTED_NO_ERROR, TIMEOUT_HINT, Verdict
 from minilayup.course.grading import runner
-from minilayup.course.grading.judge import SHORTAGE_NOTE, Judgment
+from minilayup.course.grading.doubts import RAISED_HINT
+from minilayup.course.grading.judge import UNFINISHED_HINT, Judgment
 from minilayup.course.grading.records import MISMATCH_NOTE
+from minilayup.course.lesson import Lesson
 from tests.course.grading.harness import CANVAS_ROSTER, Course, judge_without_kernel, make_notebook, solve
 from tests.course.grading.test_judge import read_cells, read_solutions
 
@@ -23,9 +25,10 @@ PASSED = Verdict(True, "right", "right")
 WRONG = Verdict(False, "right", "wrong")
 
 
-def grade_one(course, monkeypatch, notes=(), verdict=WRONG, version=SAME, outputs=(), later=""):
+def grade_one(course, monkeypatch, notes=(), verdict=WRONG, version=SAME, outputs=(), later="", failures=None):
     """Grade a notebook that passes 04.1 and has this verdict on 04.2. Return the reasons why its grade is open."""
-    judgment = Judgment({"04.1": PASSED, "04.2": verdict}, list(notes), [] if verdict.passed else ["04.2"])
+    missing = [] if verdict.passed else ["04.2"]
+    judgment = Judgment({"04.1": PASSED, "04.2": verdict}, list(notes), missing, failures or {})
     monkeypatch.setattr(runner, "judge", lambda *arguments, **options: judgment)
     cell = {"cell_type": "code", "source": "answer_04_2 = 1", "outputs": outputs}
     document = {
@@ -41,37 +44,54 @@ def grade_one(course, monkeypatch, notes=(), verdict=WRONG, version=SAME, output
     return reasons
 
 
-@pytest.mark.parametrize("place", ["cell", "answer"])
+@pytest.mark.parametrize("place", ["cell", "check"])
 @pytest.mark.parametrize(
-    ("error", "version", "cause"),
+    ("error", "cause"),
     [
-        (TIMEOUT, SAME, "120 seconds. Raise --seconds"),
-        ("the code did not stop at its time limit", SAME, "--seconds"),
-        ("the code exceeded the grader's memory limit of 4 GB", SAME, "4 GB. Raise --memory"),
-        ("the code terminated the kernel", SAME, "out of memory"),
-        (NO_PANDAS, SAME, "'pandas'. If you know"),
-        ("ImportError: cannot import name 'batched' from 'itertools'", SAME, "'batched'"),
-        ("AttributeError: module 'numpy' has no attribute 'trapezoid'", SAME, "upgrade it"),
-        ("URLError: <urlopen error [Errno -3] Temporary failure in name resolution>", SAME, "no network"),
-        ("OSError: [Errno 28] No space left on device", SAME, "No space"),
-        ("AssertionError: Torch not compiled with CUDA enabled", SAME, "no GPU"),
-        (SYNTAX, None, "newer Python"),
-        ("AttributeError: 'int' object has no attribute 'is_integer'", None, "newer Python"),
-        ("TypeError: map() takes no keyword arguments", None, "newer Python"),
-        ("ValueError: anything", NEWER, "newer Python"),
-        (SYNTAX, SAME, None),
-        (SYNTAX, "3.9.1", None),
-        ("ZeroDivisionError: division by zero", None, None),
-        ("TypeError: unsupported operand type(s) for -: 'str' and 'int'", None, None),
-        ("NameError: name 'typo' is not defined", None, None),
+        (TIMEOUT, "120 seconds. Raise --seconds"),
+        ("the code did not stop at its time limit", "--seconds"),
+        ("the code exceeded the grader's memory limit of 4 GB", "4 GB. Raise --memory"),
+        ("the code terminated the kernel", "out of memory"),
     ],
 )
-def test_only_an_error_that_the_graders_conditions_can_cause_leaves_the_grade_open(
-    course, monkeypatch, place, error, version, cause
+def test_limit_leaves_the_grade_open(course, monkeypatch, place, error, cause):
+    unfinished = replace(WRONG, yours=error, hint=UNFINISHED_HINT)
+    notes, verdict = ([f"a cell failed: {error}"], WRONG) if place == "cell" else ([], unfinished)
+    assert cause in grade_one(course, monkeypatch, notes, verdict)
+
+
+@pytest.mark.parametrize("place", ["statement", "answer"])
+@pytest.mark.parametrize(
+    ("error", "version", "advice"),
+    [
+        (NO_PANDAS, SAME, ". If you know"),
+        ("ImportError: cannot import name 'batched' from 'itertools'", SAME, ". If you know"),
+        ("RuntimeError: a device that no list knows", None, ""),
+        (SYNTAX, None, ". It may need a newer Python"),
+        ("TypeError: map() takes no keyword arguments", None, ". It may need a newer Python"),
+        ("ValueError: anything", NEWER, ". It may need a newer Python"),
+        (SYNTAX, SAME, ""),
+    ],
+)
+def test_any_failure_that_an_answer_depends_on_leaves_the_grade_open(
+    course, monkeypatch, place, error, version, advice
 ):
-    notes, verdict = ([f"a cell failed: {error}"], WRONG) if place == "cell" else ([], replace(WRONG, yours=error))
-    reasons = grade_one(course, monkeypatch, notes, verdict, version)
-    assert cause in reasons if cause else not reasons
+    raised = Verdict(False, EXPECTED_NO_ERROR, error, f"{RAISED_HINT} line 2")
+    failures, verdict = ({"04.2": [error]}, WRONG) if place == "statement" else ({}, raised)
+    reasons = grade_one(course, monkeypatch, verdict=verdict, version=version, failures=failures)
+    assert f"stays open: {error}{advice}" in reasons
+    assert (f"{error}. " in reasons) == bool(advice)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_open"),
+    [("raise RuntimeError('no device')", True), ("raise NotImplementedError", False), ("return 2 * ...", False)],
+)
+def test_answer_that_raises_is_open_unless_it_is_unfinished(course, monkeypatch, line, is_open):
+    namespace = {}
+    exec(f"def answer(*arguments):\n    {line}", namespace)
+    verdict = Lesson("00").exercises["00.2"].grade(namespace["answer"])
+    assert bool(grade_one(course, monkeypatch, verdict=verdict)) == is_open
 
 
 @pytest.mark.parametrize("hint", [f"Check that every loop ends. {TIMEOUT_HINT}", CHECK_FAILED_HINT])
@@ -105,8 +125,8 @@ def test_answer_that_fails_as_its_saved_output_shows_is_final(course, monkeypatc
 
 
 @pytest.mark.parametrize(("id", "is_open"), [("04.2", True), ("04.1", False)])
-def test_shortage_leaves_only_its_own_exercise_in_doubt(course, monkeypatch, id, is_open):
-    assert bool(grade_one(course, monkeypatch, [SHORTAGE_NOTE.format(id=id) + NO_PANDAS])) == is_open
+def test_failure_leaves_only_its_own_exercise_in_doubt(course, monkeypatch, id, is_open):
+    assert bool(grade_one(course, monkeypatch, [f"a cell failed: {NO_PANDAS}"], failures={id: [NO_PANDAS]})) == is_open
 
 
 @pytest.mark.parametrize(
@@ -114,7 +134,7 @@ def test_shortage_leaves_only_its_own_exercise_in_doubt(course, monkeypatch, id,
     [(TIMEOUT, "--seconds"), (NO_PANDAS, "install"), ("ImportError: no name 'x' in 'minilayup'", "Grade it with")],
 )
 def test_feedback_has_the_cause_of_an_open_grade_but_not_the_advice(course, monkeypatch, error, advice):
-    assert advice in grade_one(course, monkeypatch, [error])
+    assert advice in grade_one(course, monkeypatch, [error], failures={"04.2": [error]})
     texts = [file.read_text("utf-8") for file in course.out.glob("feedback*/*/feedback.txt")]
     with zipfile.ZipFile(course.out / "canvas/04.zip") as archive:
         texts += [archive.read(name).decode() for name in archive.namelist()]
@@ -131,15 +151,15 @@ SAW_PASSED = {"output_type": "stream", "text": ["04.2 ✔ Passed.\n", "  expecte
         ([SAW_ERROR], [NO_PANDAS], None),
         ([SAW_ERROR], [NO_PANDAS.replace("pandas", "seaborn")], "seaborn"),
         ([SAW_ERROR, SAW_PASSED], [NO_PANDAS], "pandas"),  # The student went on to install it.
-        ([{"ename": "KeyError", "evalue": "'lr'"}], [f"KeyError: 'lr'\n  after {NO_PANDAS}"], None),
-        ([], [f"KeyError: 'lr'\n  after {NO_PANDAS}"], "pandas"),
+        ([SAW_ERROR], [NO_PANDAS, "KeyError: 'pandas'"], "KeyError"),
+        ([{"ename": "SyntaxError", "evalue": "invalid syntax (1.py, line 2)"}], ["SyntaxError: invalid syntax"], None),
         ([SAW_PASSED], [], "04.2 passed in the saved notebook"),
         ([SAW_PASSED], [MISMATCH_NOTE.format(lesson="04")], "other exercise parameters"),
         ("malformed", [], None),
     ],
 )
 def test_saved_outputs_show_what_the_student_could_foresee(course, monkeypatch, outputs, notes, cause):
-    reasons = grade_one(course, monkeypatch, notes, outputs=outputs)
+    reasons = grade_one(course, monkeypatch, notes, outputs=outputs, failures={"04.2": notes})
     assert cause in reasons if cause else not reasons
 
 
@@ -309,6 +329,21 @@ class TestInKernel:
         output = course.grade("in", exit_code=1)
         assert course.points() == [("Anna Right", "1"), ("Ben Wrong", "0"), ("Cleo Typed", "")]
         assert "stays open: input() got no answer" in output
+
+    def test_stray_line_costs_a_right_answer_no_point_and_leaves_a_wrong_one_final(self, tmp_path):
+        course = Course(tmp_path)
+        imports = "%matplotlib widget\nimport numpy as np"
+        course.put("in/Anna Plots/a.ipynb", make_notebook(imports, "answer_00_1 = 100 * np.mean([0.25] + [1] * 7)"))
+        course.put("in/Ben Scratch/a.ipynb", make_notebook("print(speeds)\nanswer_00_1 = 90.625"))
+        course.put("in/Cleo Wrong/a.ipynb", make_notebook(imports, "pip install x\nanswer_00_1 = np.mean([1])"))
+        course.grade("in")
+        assert course.points() == [("Anna Plots", "1"), ("Ben Scratch", "1"), ("Cleo Wrong", "0")]
+        assert "“print(speeds)” failed: NameError: name 'speeds'" in course.read("points.csv")[1]["remarks"]
+
+    def test_cell_that_cannot_continue_leaves_the_grade_open(self, tmp_path):
+        course = Course(tmp_path)
+        course.put("in/Anna Berg/a.ipynb", make_notebook(f"raise KeyboardInterrupt\n{self.RIGHT}"))
+        assert "stays open: KeyboardInterrupt" in course.grade("in", exit_code=1)
 
     def test_error_cannot_have_cost_the_point_of_an_untouched_exercise(self, tmp_path):
         course = Course(tmp_path)

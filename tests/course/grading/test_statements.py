@@ -1,4 +1,4 @@
-"""Tests that a line which needs the student's machine affects only the answers that depend on it."""
+"""Tests that a statement which fails affects only the answers that depend on it."""
 
 import sys
 from types import SimpleNamespace
@@ -7,21 +7,27 @@ import pytest
 from IPython.core.interactiveshell import InteractiveShell
 from traitlets.config import Config
 
-from minilayup.course.grading.conditions import NO_HOST, NO_INPUT
-from minilayup.course.grading.shortages import ShortageTracker
+from minilayup.course.grading.conditions import NO_INPUT
+from minilayup.course.grading.failures import FailureTracker
 
 NO_COLAB = "No module named 'google"
 
 
 @pytest.fixture
-def run(tmp_path, monkeypatch):
-    """Return a function that runs cells in an IPython shell, and returns the answer and its shortages."""
+def failed():
+    """Return the list that receives the first line and the error of each failed statement."""
+    return []
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, failed):
+    """Return a function that runs cells in an IPython shell, and returns the answer and its failures."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
     monkeypatch.setattr(InteractiveShell, "init_sys_modules", lambda self: None)  # It would replace __main__.
     shell = InteractiveShell(config=Config({"HistoryManager": {"enabled": False}}))
     shell.kernel = SimpleNamespace()
-    tracker = ShortageTracker(shell)
+    tracker = FailureTracker(shell, lambda *failure: failed.append(failure))
     tracker.start()
     monkeypatch.setattr("builtins.input", shell.kernel.raw_input)  # As ipykernel does for each cell.
     monkeypatch.setattr("getpass.getpass", shell.kernel.getpass)
@@ -29,7 +35,7 @@ def run(tmp_path, monkeypatch):
     def run(*cells):
         for cell in cells:
             shell.run_cell(cell)
-        return shell.user_ns.get("answer_00_1"), tracker.list_shortages("answer_00_1")
+        return shell.user_ns.get("answer_00_1"), tracker.list_failures("answer_00_1")
 
     return run
 
@@ -61,6 +67,20 @@ def run(tmp_path, monkeypatch):
         "from getpass import getpass\ntoken = getpass()",
         "name = input()\nfor name in 'ab':\n    number = 1",
         "number = input()\nnumber = 1",
+        "%matplotlib only_the_student_has",
+        "print(scratch, number)",
+        "1 / 0",
+        "assert False",
+        "raise SystemExit",
+        "raise RuntimeError('a device that no list knows')",
+        "for k in range(3):\n    with memoryview(b''):\n        log.append(k)",
+        "from math import gone, floor\nnumber = floor(1.5)",
+        "pip install seaborn",
+        "Here's my answer (I think",
+        "return 5",
+        "for k in range(9)\n    print(k)",
+        "Prose.  Then:\n@(lambda f: f())\ndef number():\n    return len('''\\nx''') - 1",
+        "some prose\nif False:\n    number = 5\n# A comment\nelse:\n    number = 1",
     ],
 )
 def test_answer_that_does_not_depend_on_the_lines_is_unaffected(run, lines):
@@ -69,7 +89,7 @@ def test_answer_that_does_not_depend_on_the_lines_is_unaffected(run, lines):
 
 
 @pytest.mark.parametrize(
-    ("cells", "shortage"),
+    ("cells", "cause"),
     [
         (["answer_00_1 = float(input())"], NO_INPUT),
         (["text = input()", "number = len(text)", "answer_00_1 = number"], NO_INPUT),
@@ -85,22 +105,72 @@ def test_answer_that_does_not_depend_on_the_lines_is_unaffected(run, lines):
         (["check = print\ncheck('00.1', float(input()))"], NO_INPUT),
         (["from google.colab import files\nanswer_00_1 = len(files.upload())"], NO_COLAB),
         (["class Config: pass\nConfig.percent = input()\nanswer_00_1 = Config.percent"], NO_INPUT),
-        (["from google.colab import drive\ndrive.mount('drive')", "[][0]\nanswer_00_1 = 1"], NO_COLAB),
-        (["path = [][0] + '/content/drive'\nanswer_00_1 = len(path)"], NO_HOST),
+        (["answer_00_1 = 100 * scratch"], "'scratch'"),
+        (["with memoryview(b''):\n    1 / 0\n    answer_00_1 = 1"], "ZeroDivisionError"),
+        (["%%notify\nanswer_00_1 = 1"], "UsageError"),
+        (["%%time\n1 / 0\nanswer_00_1 = 1"], "ZeroDivisionError"),
+        (["def answer_00_1():\n    return new $ syntax"], "SyntaxError: invalid syntax"),
+        (["n = 0\ndef set_up():\n    global n\n    n = 1 / 0\nset_up()\nanswer_00_1 = n"], "ZeroDivisionError"),
+        (["n = ...", "n = 1 / 0", "answer_00_1 = 2 * n"], "ZeroDivisionError"),
         (["import absent", "class answer_00_1:\n    def step(self):\n        return absent.x"], "'absent'"),
-        (["from absent import *\nanswer_00_1 = anything"], "'absent'"),
-        (["%run helper.py", "answer_00_1 = from_helper"], "helper.py"),
+        (["from absent import *\nanswer_00_1 = anything"], "'anything'"),
+        (["%run helper.py", "answer_00_1 = from_helper"], "'from_helper'"),
         (["data = open('data.txt').read()\nanswer_00_1 = len(data)"], "data.txt"),
     ],
 )
-def test_answer_that_may_depend_on_a_shortage_names_it(run, cells, shortage):
-    (found,) = run(*cells)[1]
-    assert shortage in found
+def test_answer_that_may_depend_on_a_failure_names_it_first(run, cells, cause):
+    assert cause in run(*cells)[1][0]
 
 
-@pytest.mark.parametrize("line", ["1 / 0", "typo", "assert False", "raise SystemExit", "from minilayup import gone"])
-def test_any_other_error_ends_its_cell(run, line):
-    assert run(f"import absent\nanswer_00_1 = 1\n{line}\nanswer_00_1 = 2") == (1, [])
+def test_answer_has_each_failure_but_not_the_undefined_names_that_follow(run):
+    cells = ["values = []\nprint(values, scratch)", "import absent\nvalues.append(absent.x)", "answer_00_1 = values"]
+    assert [error.partition(":")[0] for error in run(*cells)[1]] == ["NameError", "ModuleNotFoundError"]
+
+
+def test_each_failed_statement_is_reported_as_it_was_written(run, failed):
+    run("\n\nx = 1\nsome prose\n  on two lines\n%absent 1\nif x:\n    1 / 0")
+    assert [statement for statement, _ in failed] == ["some prose", "%absent 1", "if x:"]
+    assert failed[0][1] == "SyntaxError: invalid syntax"
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "n = n - offset\nanswer_00_1 = n",
+        "n = n - offset\nm = n\nanswer_00_1 = m",
+        "n = offset\nanswer_00_1 = get()",
+        "n -= 1 +\nanswer_00_1 = n",
+        "%time n = offset\nanswer_00_1 = n",
+        "n = offset\nwhile n:\n    answer_00_1 = n\n    break",
+    ],
+)
+def test_rest_of_a_cell_does_not_use_a_value_that_should_have_been_replaced(run, lines):
+    answer, failures = run("n = m = 1\ndef get():\n    return n", lines)
+    assert (answer, len(failures)) == (None, 1)
+    assert run("answer_00_1 = n")[0] == 1  # As for a student whose cell has failed.
+
+
+@pytest.mark.parametrize("lines", ["from absent import n", "n = typo\nn = 1", "So n is one"])
+def test_rest_of_a_cell_uses_any_other_value(run, lines):
+    assert run("n = 1", f"{lines}\nanswer_00_1 = n")[0] == 1
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [
+        "n = ...\nanswer_00_1 = 2 * n",
+        "answer_00_1 = 2 * ...",
+        "def compute():\n    raise NotImplementedError\nanswer_00_1 = compute()",
+        "print(answer_00_1, scratch)",
+    ],
+)
+def test_unfinished_stub_depends_on_no_failure(run, failed, cell):
+    assert run("answer_00_1 = ...", cell) == (..., [])
+    assert failed
+
+
+def test_interrupt_ends_its_cell(run):
+    assert run("answer_00_1 = 1\nraise KeyboardInterrupt\nanswer_00_1 = 2") == (1, [])
 
 
 @pytest.mark.parametrize(

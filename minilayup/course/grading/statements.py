@@ -1,0 +1,108 @@
+"""The division of a cell into statements that can fail separately, and the names that each one uses."""
+
+import ast
+import copy
+import dis
+import inspect
+import re
+from collections.abc import Iterator
+from itertools import pairwise
+from types import CodeType
+from typing import NamedTuple
+
+EVALUATORS = {"get_ipython", "eval", "exec"}  # They run code that is a string. Magic commands call the first.
+READS = ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS")
+STATEMENT_START = re.compile(r"(?!(?:else|elif|except|finally)\b)[^\s#)\]}]")
+ASSIGNMENT = re.compile(r"^ *([^\W\d]\w*) *[-+*/]*=(?!=)", re.MULTILINE)
+
+
+class Names(NamedTuple):
+    """The global variables of a statement and of the functions that it defines.
+
+    Attributes:
+        reads: Those that it may read.
+        writes: Those that it may bind in any way.
+        assigns: Those of ``writes`` to which the statement itself gives a value, other than by an import.
+        globals: Those of ``writes`` that its functions declare as ``global``.
+    """
+
+    reads: set[str]
+    writes: set[str]
+    assigns: set[str]
+    globals: set[str]
+
+
+class ImportSplitter(ast.NodeTransformer):
+    """A transformer of ``import a, b`` into two statements, so that a missing name does not affect the other."""
+
+    def visit_Import(self, node: ast.Import | ast.ImportFrom) -> list[ast.stmt]:
+        return [copy.replace(node, names=[alias]) for alias in node.names]
+
+    visit_ImportFrom = visit_Import
+
+
+def defer_syntax_errors(lines: list[str]) -> list[str]:
+    """Wrap each top-level statement that does not compile in ``exec``, so that it fails alone instead of its cell."""
+    if _is_valid(lines):
+        return lines
+
+    result: list[str] = []
+    ends = [index for index, line in enumerate(lines) if STATEMENT_START.match(line)] + [len(lines)]
+    while (start := len(result)) < len(lines):
+        # A statement can have several unindented lines, such as a decorator or those of a string.
+        candidates = [end for end in ends if end > start]
+        if end := next((end for end in candidates if _is_valid(lines[start:end])), None):
+            result += lines[start:end]
+        else:
+            invalid = lines[start : candidates[0]]
+            result += [f"exec({''.join(invalid)!r})\n"] + ["\n"] * (len(invalid) - 1)  # The line numbers stay.
+    return result
+
+
+def quote_statement(code: CodeType, cell: str) -> str:
+    """Return the first line of a statement as the student has written it in a cell."""
+    number = min((line for _, _, line in code.co_lines() if line), default=1)
+    return "".join(cell.lstrip().splitlines()[number - 1 : number]).strip()  # IPython drops leading blank lines.
+
+
+def find_names(code: CodeType) -> Names:
+    """Return the global variables of a compiled statement."""
+    names = Names(set(), set(), set(), set())
+    texts: list[str] = []
+    for block in _iter_blocks(code):
+        for previous, instruction in pairwise(dis.get_instructions(block)):  # The first one only starts the block.
+            name = instruction.argval
+            if instruction.opname in READS and name not in names.writes:
+                names.reads.add(name)
+            elif instruction.opname in ("STORE_NAME", "STORE_GLOBAL") and block is code:
+                names.writes.add(name)
+                if not previous.opname.startswith("IMPORT_"):
+                    names.assigns.add(name)
+            elif instruction.opname == "STORE_GLOBAL":
+                names.writes.add(name)
+                names.globals.add(name)
+        texts += [constant for constant in block.co_consts if isinstance(constant, str)]
+
+    if names.reads & EVALUATORS:
+        text = "\n".join(texts)
+        words = re.findall(r"[^\W\d]\w*", text)
+        names.reads.update(words)
+        names.writes.update(words)
+        names.assigns.update(ASSIGNMENT.findall(text))
+    # An answer can also be passed to check() without a variable.
+    names.writes.update(f"answer_{text.replace('.', '_')}" for text in texts if re.fullmatch(r"\d\d\.\d", text))
+    return names
+
+
+def _is_valid(lines: list[str]) -> bool:
+    try:
+        compile("".join(lines), "<cell>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    except SyntaxError:
+        return False
+    return True
+
+
+def _iter_blocks(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in filter(inspect.iscode, code.co_consts):
+        yield from _iter_blocks(constant)
