@@ -3,7 +3,7 @@
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -13,10 +13,12 @@ from .notebook import MAX_NOTEBOOK_BYTES, Notebook, TooLarge, Unreadable, read_n
 from .packages import find_packages
 from .project import PACKAGE
 from .records import NO_SUBMISSION_NOTE
-from .submissions import Submission
+from .submissions import Submission, is_archive
 from .workspace import copy_files
 
 MAX_ARCHIVE_DEPTH = 2  # A zip archive can contain itself.
+UNOPENED_NOTE = " cannot be unpacked"  # It follows the archive's path. The grade book records this only as a note.
+ZIP_ONLY = "the grader opens only zip archives"
 CANVAS_REUPLOAD = re.compile(r"-\d+(?=\.\w+$)")  # Canvas renames a second upload of helper.py to helper-1.py.
 
 
@@ -38,6 +40,7 @@ class Contents:
         self._origins: dict[Path, str] = {}  # For each file, the name of the submitted file that it is or came from.
         self._paths: dict[Path, Path] = {}  # For each file, its path in the submission. An archive counts as a folder.
         self._num_bytes = 0
+        self._has_unopened_archive = False
 
         files, skipped = submission.list_files()
         try:
@@ -57,15 +60,15 @@ class Contents:
         if not names and not self.notes:
             self.notes.append(NO_SUBMISSION_NOTE)
         elif is_project:
-            if names and not self.packages:
-                self.notes.append(f"the submission ({names}) contains no file of {PACKAGE}. Submit that folder")
+            if names and not self.packages and not self._has_unopened_archive:
+                self.notes.append(_explain_absence(names, f"file of {PACKAGE}", "a zip of that folder"))
         elif not self.notebooks and not self.notes:
-            note = f"the submission ({names}) contains no notebook. Submit the .ipynb file"
+            note = _explain_absence(names, "notebook", "the .ipynb file")
             self.notes.append(f"{PACKAGE} was skipped: the project is not being graded" if self.packages else note)
 
     def _add(self, file: Path, path: Path, origin: str, depth: int = 0) -> None:
         """Record a file, or the contents of an archive."""
-        if file.suffix.lower() != ".zip":
+        if not is_archive(file.name):
             self._origins[file] = origin
             self._paths[file] = path
             self._num_bytes += file.stat().st_size
@@ -73,11 +76,14 @@ class Contents:
             return
 
         try:
+            if file.suffix.lower() != ".zip":
+                raise Unreadable(f"{ZIP_ONLY}. If it has work to grade, submit that in a zip")
             if depth == MAX_ARCHIVE_DEPTH:
                 raise TooLarge(f"archives are nested more than {MAX_ARCHIVE_DEPTH} levels deep")
             folder = unpack(file, self._scratch, used_bytes=self._num_bytes, used_files=len(self._origins))
         except Unreadable as error:
-            self._report(f"{file.name} cannot be unpacked", error)
+            self._report(f"{path}{UNOPENED_NOTE}", error)
+            self._has_unopened_archive = True
             return
         for member in list_files(folder):
             self._add(member, path / member.relative_to(folder), origin, depth + 1)
@@ -94,6 +100,17 @@ class Contents:
     def _report(self, problem: str, error: Unreadable) -> None:
         self.notes.append(f"{problem}: {error}")
         self.is_oversized |= isinstance(error, TooLarge)
+
+
+def _explain_absence(names: str, work: str, fix: str) -> str:
+    """Return the note on a submission without work. It also holds for an archive whose name does not tell its kind."""
+    return f"the submission ({names}) contains no {work} that can be opened, and {ZIP_ONLY}. Submit {fix}"
+
+
+def list_unopened(file: str, notes: Iterable[str]) -> list[str]:
+    """Return those of a submission's notes that are on an archive that a submitted file is or contains."""
+    prefixes = (file + UNOPENED_NOTE, f"{file}/")
+    return [note for note in notes if note.startswith(prefixes) and UNOPENED_NOTE in note]
 
 
 @contextmanager

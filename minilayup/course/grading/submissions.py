@@ -1,5 +1,6 @@
 """Discovery of submissions in a plain folder or in a Canvas or Moodle download."""
 
+import mimetypes
 import os
 import re
 import zipfile
@@ -20,7 +21,9 @@ from .text import to_printable
 
 MAX_FOLDER_DEPTH = 4  # Of the folders that may enclose the students' submissions.
 JUPYTER_COPY = re.compile(r"-Copy\d+\.ipynb$|^Untitled\d*\.ipynb$")
-NOTEBOOK_OR_ARCHIVE = re.compile(r"\.(ipynb|zip)\b", re.IGNORECASE)
+NOTEBOOK_OR_ZIP = re.compile(r"\.(ipynb|zip)\b", re.IGNORECASE)
+ARCHIVE_TYPE = re.compile(r"application/.*(zip|tar|rar|compressed)")
+FILE_TYPES = mimetypes.MimeTypes()  # Python's own table, which is the same on every machine.
 
 
 @dataclass
@@ -104,7 +107,7 @@ class _Scanner:
 
     def scan(self, folder: Path, depth: int) -> list[Submission]:
         labels = self._read_labels(folder)
-        num_entries = sum(path.is_dir() or bool(NOTEBOOK_OR_ARCHIVE.search(path.name)) for path in labels)
+        num_entries = sum(path.is_dir() or _is_notebook_or_archive(path.name) for path in labels)
 
         named: dict[tuple[str, ...], Submission] = {}
         enclosed: list[Submission] = []
@@ -144,7 +147,7 @@ class _Scanner:
             return True
         if submission.platform and self.modules:  # The platform has changed the names.
             return True
-        return any(NOTEBOOK_OR_ARCHIVE.search(name) or name in self.modules for name in names)
+        return any(_is_notebook_or_archive(name) or name in self.modules for name in names)
 
     def _is_package(self, path: Path) -> bool:
         return path.name == PACKAGE and any(os.path.exists(path / name) for name in self.modules)
@@ -223,6 +226,16 @@ class _Scanner:
         return len({"".join(LESSON_NAME.findall(name)).lower() for name in names}) < len(names)
 
 
+def is_archive(name: str) -> bool:
+    """Return whether a file is named like an archive or a compressed file of any format."""
+    file_type, compression = FILE_TYPES.guess_file_type(name.lower())
+    return bool(compression or ".tar." in name.lower() or ARCHIVE_TYPE.fullmatch(file_type or ""))
+
+
+def _is_notebook_or_archive(name: str) -> bool:
+    return bool(NOTEBOOK_OR_ZIP.search(name)) or is_archive(name)
+
+
 def _make_submission(path: Path, label: Label, paths: list[Path]) -> Submission:
     """Return a submission of ``paths`` by the author that the label of ``path`` names."""
     name = label.name if label.platform else label.name or to_printable(path.name)
@@ -231,7 +244,7 @@ def _make_submission(path: Path, label: Label, paths: list[Path]) -> Submission:
 
 def _is_hidden(path: Path) -> bool:
     """Return whether a path is a tool's settings or backups, such as .gitignore or .ipynb_checkpoints."""
-    return path.name.startswith(".") and not NOTEBOOK_OR_ARCHIVE.search(path.name)
+    return path.name.startswith(".") and not _is_notebook_or_archive(path.name)
 
 
 def _is_named_like_a_student(submission: Submission) -> bool:

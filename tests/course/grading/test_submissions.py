@@ -173,6 +173,25 @@ def test_corrupt_archive_adds_note(tmp_path):
         assert "x.zip cannot be unpacked" in contents.notes[0]
 
 
+@pytest.mark.parametrize("suffix", ["tar.gz", "TGZ", "tar", "7z", "rar", "gz", "xz", "bz2", "tar.zst", "ipynb.gz"])
+def test_archive_of_another_format_is_reported_beside_a_notebook(tmp_path, suffix):
+    write_file(tmp_path / "ann" / "x.ipynb")
+    write_file(tmp_path / "ann" / "plot.png", "an image")
+    write_file(tmp_path / "ann" / "report.docx", "PK")
+    write_file(tmp_path / "ann" / f"final.{suffix}", "compressed")
+    with open_submission(find_submissions(tmp_path)[0]) as contents:
+        assert len(contents.notebooks) == 1
+        (note,) = contents.notes
+        assert note.startswith(f"ann/final.{suffix} cannot be unpacked: the grader opens only zip archives")
+
+
+@pytest.mark.parametrize("is_project", [False, True])
+def test_note_on_a_submission_without_work_also_holds_for_an_unknown_archive(tmp_path, is_project):
+    write_file(tmp_path / "ann" / "work.lzh", "compressed")
+    with open_submission(find_submissions(tmp_path)[0], is_project) as contents:
+        assert "that can be opened, and the grader opens only zip archives" in contents.notes[0]
+
+
 def test_archive_nesting_is_limited(tmp_path):
     content = make_notebook().encode()
     for name in ("x.ipynb", "one.zip", "two.zip", "three.zip"):
