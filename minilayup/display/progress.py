@@ -43,7 +43,10 @@ def progress_bar(total: float | None, unit: str, title: str = "", show: bool = T
         monitor_interval = 0  # tqdm's monitor thread would outlive the run
 
     Bar.set_lock(RLock())  # the default is an interprocess lock, which leaks if the process is killed
-    options = {"file": _CellOutput(), "position": 0, "delay": 1.0} if is_in_kernel() else {}
+    # tqdm draws a delayed bar only at an update. Samples are reported several times per second, so a short run can do
+    # without a bar, but the first of several runs may take minutes to end.
+    delay = 1.0 if unit == "samples" else 0.0
+    options = {"file": _CellOutput(), "position": 0, "delay": delay} if is_in_kernel() else {}
     disable = None if show else True
     bar = Bar(
         total=total, unit=f" {unit}", desc=title or None, leave=False, disable=disable, initial=initial, **options

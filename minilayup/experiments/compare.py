@@ -257,14 +257,16 @@ class Experiment:
     def check(self, prefix: str = "") -> None:
         """Check the first run of each method, unless it is cached. ``prefix`` is added to error messages."""
         hasher = TrialHasher()
-        for name in self.methods:
-            if name in self.grids:
-                first = self._make_tuning_trials(name, self.grids[name][0])[0]
-            else:
-                first = self._make_timed_trial(name, seed=self.seeds[0])
-            path = cache_path(first, self.cache, hasher)
-            if path is None or not path.exists():
-                check_trial(first, f"{prefix}{name}")
+        with closing(progress_bar(len(self.methods), "methods", "Checking", self.progress)) as bar:
+            for name in self.methods:
+                if name in self.grids:
+                    first = self._make_tuning_trials(name, self.grids[name][0])[0]
+                else:
+                    first = self._make_timed_trial(name, seed=self.seeds[0])
+                path = cache_path(first, self.cache, hasher)
+                if path is None or not path.exists():
+                    check_trial(first, f"{prefix}{name}")
+                bar.update()
 
     def run(self) -> Comparison:
         """Tune the methods, then train each method once per seed."""
