@@ -27,7 +27,6 @@ from torch.distributed import DistError
 from torch.multiprocessing.spawn import ProcessException
 
 from ..errors import ArgumentError, choose
-from ..methods import Method
 
 # Code in these folders (minilayup, site-packages and the standard library) was not written by the student.
 _FOLDERS = (Path(__file__).parents[1], Path(torch.__file__).parents[1], sysconfig.get_path("stdlib"))
@@ -321,11 +320,6 @@ def is_number(answer: Any) -> bool:
 def has_length(answer: Any, length: int) -> bool:
     """Return whether an answer is a tuple or list of ``length`` items."""
     return isinstance(answer, (tuple, list)) and len(answer) == length
-
-
-def is_method_with_rate(answer: Any) -> bool:
-    """Return whether an answer has the form (method, learning rate)."""
-    return has_length(answer, 2) and isinstance(answer[0], Method)
 
 
 def are_counts(answer: Any, length: int) -> bool:

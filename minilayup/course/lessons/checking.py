@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ...errors import get_signature
+from ...errors import ArgumentError, get_signature
 from ...experiments.trials import expect_divergence
 from ...methods import Method
 from ...rules import SGD
@@ -28,7 +28,7 @@ from ...runtime.scheduling.threads import Deadlock, Program, ProgramError
 from ...task import Task
 from ...trainer.results.result import Result
 from ...trainer.train import train
-from ..exercise import Mistake, Verdict, explain_error, is_number
+from ..exercise import Mistake, Verdict, explain_error, has_length, is_number
 
 Check = Callable[..., Verdict]
 
@@ -99,6 +99,16 @@ def require_function(answer: Any, hint: str = "Submit the function itself, witho
 def require_number(answer: Any, hint: str) -> None:
     """Raise `Problem` unless an answer is an int or a float."""
     require_form(answer, is_number(answer), hint, kind="a number")
+
+
+def require_method_with_rate(answer: Any, example: str) -> None:
+    """Raise `Problem` unless an answer has the form (method, learning rate), as the code in ``example`` does."""
+    has_method = has_length(answer, 2) and isinstance(answer[0], Method)
+    require_form(answer, has_method, f"Give (method, learning rate), such as {example}.")
+    try:
+        SGD(answer[1])
+    except ArgumentError:  # Its message names the library's argument, which the exercises do not.
+        raise Problem(f"the learning rate {answer[1]!r}", "Give a finite number that is not negative.") from None
 
 
 def is_count(answer: Any) -> bool:

@@ -1,6 +1,7 @@
 """Exercise checks for lesson 00: stragglers and reproducible runs."""
 
 import itertools
+import math
 import sys
 import threading
 import time
@@ -15,7 +16,7 @@ from ...methods import Hogwild
 from ...runtime.scheduling.clocks import VirtualClock
 from ...trainer.results.result import Result
 from ..exercise import LIBRARY_PATHS, Asked, Exercise, has_length, has_same_weights, is_number
-from .checking import Problem, expects, format_near, require_form, require_function, require_number
+from .checking import Problem, expects, format_near, is_count, require_form, require_function, require_number
 
 STRAGGLER_PARAMETERS = {
     "workers": Asked("{:g} Hogwild! workers", 8, (3, 5, 6), is_integer=True),  # Not 4: the notebook shows that answer.
@@ -138,19 +139,19 @@ def _check_settings(run: Any) -> None:
 def _check_straggler_design(answer: Any) -> str:
     """Check exercise 00.3, in which the student designs a cluster where waiting for a straggler is costly.
 
-    The answer is (worker count, the straggler's slowdown factor). It passes if the workers keep under 20% of their
+    The answer is (worker count, the straggler's slowdown). It passes if the workers keep under 20% of their
     throughput with a barrier and over 95% without one.
     """
     require_form(
         answer,
-        has_length(answer, 2) and is_number(answer[0]) and answer[0] % 1 == 0,
-        "Enter (workers, slowdown), with a whole number of workers.",
+        has_length(answer, 2) and is_count(answer[0]) and is_number(answer[1]) and 1 <= answer[1] < math.inf,
+        "Enter (workers, slowdown), with a positive whole number of workers and a finite slowdown of at least 1.",
     )
 
-    workers, factor = answer
-    sync, no_sync = theory.straggler_speed(int(workers), factor)
+    workers, slowdown = answer
+    sync, no_sync = theory.straggler_speed(int(workers), slowdown)
     yours = (
-        f"{workers:g} workers, slowdown {factor:g}: {format_near(sync, 0.2, 1, '%')} if synchronous, "
+        f"{workers:g} workers, slowdown {slowdown:g}: {format_near(sync, 0.2, 1, '%')} if synchronous, "
         f"{format_near(no_sync, 0.95, 1, '%')} if asynchronous"
     )
     if sync >= 0.2:

@@ -10,9 +10,17 @@ from ...experiments.comparison import format_count
 from ...methods import Method
 from ...runtime.run import Diverged
 from ...trainer.engines.in_process import Virtual
-from ..exercise import Asked, Exercise, is_method_with_rate
+from ..exercise import Asked, Exercise
 from ..resources import small_task, stored
-from .checking import Problem, expects, format_near, require_form, require_keys, require_number, simulate
+from .checking import (
+    Problem,
+    expects,
+    format_near,
+    require_keys,
+    require_method_with_rate,
+    require_number,
+    simulate,
+)
 from .student_pd_asgd import check_pd_asgd
 from .student_queues import check_queues
 
@@ -187,7 +195,7 @@ def _check_method_design(answer: Any) -> str:
     The answer is (method, learning rate). It passes if the test accuracy, averaged over 120 virtual seconds and over
     the seeds, is at least `TARGET`, and the runs meet `MIN_SAMPLES` and `MAX_STALENESS`.
     """
-    require_form(answer, is_method_with_rate(answer), "Give (method, learning rate), such as (lu.Hogwild(6), 0.01).")
+    require_method_with_rate(answer, "(lu.Hogwild(6), 0.01)")
 
     method, lr = answer
     yours = f"{method} with {format_count(method.threads, 'thread')}"

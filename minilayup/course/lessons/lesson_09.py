@@ -10,9 +10,18 @@ from ... import theory
 from ...experiments.comparison import format_count
 from ...methods import Method
 from ...runtime.run import Diverged
-from ..exercise import Asked, Exercise, is_method_with_rate
+from ..exercise import Asked, Exercise
 from ..resources import small_task
-from .checking import Problem, expects, find_hint, format_near, require_form, require_numbers, simulate
+from .checking import (
+    Problem,
+    expects,
+    find_hint,
+    format_near,
+    require_form,
+    require_method_with_rate,
+    require_numbers,
+    simulate,
+)
 from .student_layup import check_layup
 from .student_layup_step import check_layup_step
 
@@ -98,7 +107,7 @@ def _check_method_design(answer: Any, megabytes: float) -> str:
 
     Four workers train on shards sorted by label, and one of them is 10 times slower.
     """
-    require_form(answer, is_method_with_rate(answer), "Submit (method, learning rate), such as (lu.SyncSGD(4), 0.2).")
+    require_method_with_rate(answer, "(lu.SyncSGD(4), 0.2)")
 
     method, lr = answer
     if method.workers != 4 or method.threads != 4:

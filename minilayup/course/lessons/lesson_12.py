@@ -9,8 +9,8 @@ from ...runtime.run import Diverged
 from ...tasks import fashion_mnist
 from ...trainer.engines.in_process import Virtual
 from ...trainer.train import train
-from ..exercise import Asked, Exercise, is_method_with_rate
-from .checking import Problem, expects, find_hint, format_near, require_form, require_number
+from ..exercise import Asked, Exercise
+from .checking import Problem, expects, find_hint, format_near, require_method_with_rate, require_number
 from .student_blocks import check_block_learning
 
 
@@ -78,7 +78,7 @@ def _check_method_design(answer: Any) -> str:
     The answer is (method, learning rate). It passes if each of two seeds reaches 77% test accuracy within 100 virtual
     seconds, using at most four threads and `MEGABYTES` MB.
     """
-    require_form(answer, is_method_with_rate(answer), "Give (method, learning rate), such as (lu.Hogwild(4), 0.05).")
+    require_method_with_rate(answer, "(lu.Hogwild(4), 0.05)")
 
     method, lr = answer
     yours = f"{method} with {format_count(method.threads, 'thread')}"

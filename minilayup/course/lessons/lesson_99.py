@@ -124,7 +124,7 @@ def _test_claim(claim: Claim, predicted: str) -> str:
     if predicted not in outcomes or is_contradicted:
         hint = (
             f"For {claim.condition!r}, {'the practice runs' if is_contradicted else 'your own runs'} show the opposite "
-            "of what you predicted. Compare the stored speedups with your threshold again."
+            "of what you predicted. Compare the practice runs with your threshold again."
         )
         raise Problem(yours, hint)
     return yours
