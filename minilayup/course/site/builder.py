@@ -6,6 +6,7 @@ Pages load only files from the site's folder, so the site works from a local dis
 import ast
 import html
 import json
+import os
 import posixpath
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -21,7 +22,7 @@ from ...errors import ArgumentError
 from .. import figures
 from ..bundled import find_original, locate, shipped_notebooks
 from ..figures import LayUpTimeline, Living
-from ..hosted import IMAGE_TYPES, is_install_cell
+from ..hosted import IMAGE_TYPES, LINK, is_install_cell
 from ..notebook import HARDWARE_PREFIX, WIDGET_ID, source
 from ..origin import Origin, to_origin
 from ..writing import explain_write_errors, write_file
@@ -29,7 +30,7 @@ from .downloads import find_previous_downloads, prepare_downloads, render_links
 from .markdown import extract_text, render_code, render_markdown
 from .outputs import Output, render_outputs, run_notebook
 from .sanitizer import LinkResolver
-from .templates import GENERATOR_TAG, GLOSSARY_PAGE, LessonPage, render_figure, render_index, render_lesson
+from .templates import GENERATOR_TAG, GLOSSARY_PAGE, MANUAL_ID, LessonPage, render_figure, render_index, render_lesson
 
 FOLDER = Path(__file__).parent
 GLOSSARY = "docs/glossary.md"
@@ -47,7 +48,13 @@ COLLAPSED_OUTPUT = "<details><summary>Make a prediction, then show the output</s
 NO_OUTPUT_NOTICE = """<p class="aside">Some cells show only their code here. To see their output,
 <a href="index.html#notebooks">open the notebook</a>.</p>
 """
-HARDWARE_NOTICE = """<p class="aside">This code trains on your own CPU or GPUs. To run it and use its controls,
+HARDWARE_NOTICE = """<p class="aside">This code trains on your own CPU or GPUs. To run it,
+<a href="index.html#notebooks">open the notebook</a>.</p>
+"""
+WIDGET_NOTICE = """<p class="aside">This page has no controls for these steps. To try them yourself,
+<a href="index.html#notebooks">open the notebook</a>.</p>
+"""
+ANSWER_NOTICE = """<p class="aside">This code runs your answer. To see its output,
 <a href="index.html#notebooks">open the notebook</a>.</p>
 """
 EXERCISE_NOTICE = """<p class="aside">To check your answers and get feedback,
@@ -70,7 +77,17 @@ class _Cell(NamedTuple):
     @property
     def needs_hardware(self) -> bool:
         """True if the cell trains on the reader's machine."""
-        return self.id.startswith(HARDWARE_PREFIX) or "Lab(" in self.text
+        return self.id.startswith(HARDWARE_PREFIX)
+
+    @property
+    def is_widget(self) -> bool:
+        """True if the cell shows controls that need a kernel."""
+        return "TrainingLab(" in self.text
+
+    @property
+    def needs_answer(self) -> bool:
+        """True if the cell displays its result only after an exercise's check has passed."""
+        return "lesson.has_passed(" in self.text
 
 
 def build(
@@ -85,7 +102,7 @@ def build(
         folder: The output folder. A previous site in it is replaced, and files added to that site are kept.
         notebooks: The folder of notebooks to publish. Defaults to the course notebooks.
         home: The repository URL or `Origin` to install from and link to. Without it, the site offers no notebooks for
-            download, and links to files outside the site become plain text.
+            download, and names the files of the manual and the source instead of linking to them.
         begins: Called with each notebook's path before it runs. If None, pages show the stored outputs.
 
     Raises:
@@ -142,12 +159,14 @@ def build(
 def _render_glossary(notebook: Path, origin: Origin) -> str:
     """Render the manual's glossary as a page beside that of ``notebook``."""
 
-    def resolve(target: str) -> str | None:
-        if not urlsplit(target).scheme:
-            target = posixpath.relpath(f"docs/{target}", "notebooks")
-        return _resolve_link(target, notebook, origin, {})
+    def rebase(link: re.Match[str]) -> str:
+        if not link["target"] or urlsplit(link["target"]).scheme:
+            return link[0]
+        return f"[{link['label']}]({posixpath.relpath(f'docs/{link["target"]}', 'notebooks')})"
 
-    body, _ = render_markdown(locate(GLOSSARY).read_text("utf-8"), resolve)
+    resolve = partial(_resolve_link, file=notebook, origin=origin, images={})
+    text = LINK.sub(rebase, locate(GLOSSARY).read_text("utf-8"))
+    body, _ = render_markdown(_name_absent_files(text, resolve), resolve)
     return render_lesson(LessonPage(GLOSSARY_PAGE, "Glossary", "The terms of the course.", body), None, None)
 
 
@@ -240,7 +259,7 @@ def _render_cells(
             if index == 0 and has_figure:  # The figure makes its preview image redundant.
                 text = PREVIEW_IMAGE.sub("", text, count=1)
 
-            markup, tokens = render_markdown(text, resolve)
+            markup, tokens = render_markdown(_name_absent_files(text, resolve), resolve)
             if index == 0:
                 markup = _set_metadata(lesson, tokens) + DURATION.sub(r'<p class="cost">\1</p>', markup)
             if deferred_setup and not is_before_figure and not text.lstrip().startswith("<details"):
@@ -257,9 +276,13 @@ def _render_cells(
             if needs_exercise_notice:
                 needs_exercise_notice = False
                 yield EXERCISE_NOTICE
+        elif cell.needs_answer and not any("data" in output for output in outputs[index]):
+            yield ANSWER_NOTICE + render_code(text)  # Its only output asks the reader to run it again.
         else:
-            if cell.needs_hardware:
-                if needs_hardware_notice or "Lab(" in text:
+            if cell.is_widget:
+                yield WIDGET_NOTICE
+            elif cell.needs_hardware:
+                if needs_hardware_notice:
                     needs_hardware_notice = False
                     yield HARDWARE_NOTICE
             elif needs_output_notice and not outputs[index] and _has_output(text):
@@ -334,6 +357,22 @@ def _create_figure(code: str) -> Living | None:
     return figure_class(*args, **kwargs)
 
 
+def _name_absent_files(text: str, resolve: LinkResolver) -> str:
+    """Replace each link to a file of minilayup that has no URL by its path, which leads to the index's directions."""
+
+    def rewrite(link: re.Match[str]) -> str:
+        if not link["target"] or resolve(link["target"]) is not None:
+            return link[0]
+        path = find_original(urlsplit(link["target"]).path)
+        if path.startswith("..") or not os.path.isfile(locate(path)):
+            return link[0]
+        pointer = f"[`{path}`](README.md#{MANUAL_ID})"
+        is_file_name = path.endswith(f"/{link['label'].strip('`')}")
+        return pointer if is_file_name else f"{link['label']} ({pointer})"
+
+    return LINK.sub(rewrite, text)
+
+
 def _resolve_link(target: str, file: Path, origin: Origin, images: dict[str, Path]) -> str | None:
     """Return the URL on the site for a link or image in the notebook ``file``, or None if there is none.
 
@@ -353,7 +392,7 @@ def _resolve_link(target: str, file: Path, origin: Origin, images: dict[str, Pat
         if name.endswith(".ipynb") and local.parent == file.parent and local.is_file():
             return quote(local.stem) + ".html" + fragment
         if name == "README.md":
-            return "index.html"
+            return "index.html" + fragment
         if local.suffix.lower() in IMAGE_TYPES:
             if not local.is_file():
                 raise ArgumentError(f"The image {target!r} does not exist. Add the file or correct the link.")

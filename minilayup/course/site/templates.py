@@ -11,6 +11,7 @@ from .markdown import FORMULA_START, protect_units
 
 GENERATOR_TAG = '<meta name="generator" content="minilayup">'  # Identifies pages that a rebuild may replace.
 GLOSSARY_PAGE = "glossary.html"
+MANUAL_ID = "manual"  # Of the index's section that says where the manual is.
 RANDOM_FIGURE_ID = re.compile(r"minilayup-[0-9a-f]{32}")
 
 ICON = (  # A blue dot.
@@ -53,7 +54,7 @@ you make a prediction, test it in a figure, and implement the method in PyTorch.
 {glossary}<h2 id="notebooks">Run the notebooks</h2>
 <p>Each lesson is also a notebook in which you train real networks and get feedback on the exercises.
 {download}, and run <code>make lab</code> in its folder. The first start takes a few minutes to install PyTorch.</p>
-{hosted}"""
+{hosted}{manual}"""
 
 SHOWCASE = """<section class="showcase">
 {figure}
@@ -66,6 +67,10 @@ costs.</p>
 SHOWCASE_STATE = "LayUpTimeline slow=4"  # The lesson asks for a prediction about another slowdown.
 
 GLOSSARY_NOTICE = f'<p>The <a href="{GLOSSARY_PAGE}">glossary</a> defines the terms of the course.</p>\n'
+MANUAL_NOTICE = f"""<h2 id="{MANUAL_ID}">The manual and the source code</h2>
+<p>This site includes neither, so the lessons name their files. Ask the publisher of these pages for a copy of
+minilayup. The manual is in its folder <code>docs</code>, and the source code in <code>minilayup</code>.</p>
+"""
 HOSTED_NOTICE = """<p>To work on a hosted JupyterLab instead, download a notebook from the top of its lesson, and
 upload it there. Its first cell installs minilayup, which needs Python 3.15.</p>
 """
@@ -127,6 +132,7 @@ def render_index(lessons: Sequence[LessonPage], home: str, has_glossary: bool) -
         download = "Ask the publisher of these pages for a copy of minilayup"
     hosted = HOSTED_NOTICE if any(lesson.links for lesson in lessons) else ""
     glossary = GLOSSARY_NOTICE if has_glossary else ""
+    manual = "" if home else MANUAL_NOTICE
 
     showcase = ""
     if lesson := next((lesson for lesson in lessons if lesson.has_timeline), None):
@@ -140,7 +146,9 @@ def render_index(lessons: Sequence[LessonPage], home: str, has_glossary: bool) -
         generator=GENERATOR_TAG,
         head="",
         header="",
-        body=INDEX.format(showcase=showcase, lessons=items, glossary=glossary, download=download, hosted=hosted),
+        body=INDEX.format(
+            showcase=showcase, lessons=items, glossary=glossary, download=download, hosted=hosted, manual=manual
+        ),
         footer="",
     )
 

@@ -26,6 +26,9 @@ Who waits? <span class="notebook">Run it.</span>
 5 minutes to read; 3 GB of memory."""
 MEANING = '<details class="meaning"><summary>What it means</summary>\n\nAll *wait*.\n\n</details>'
 
+HIDDEN = re.compile(r'<span class="notebook">.*?</span>|<(pre|script)\b.*?</\1>', re.DOTALL)
+NEEDS_KERNEL = re.compile(r"(?i)>Train<|Shift\+Enter|reveal\(|answer cell|(?<!in a notebook, )run the (?:cell|check)")
+
 
 def write_notebook(folder: Path, name: str, *cells: str | tuple[str, str]) -> Path:
     """Write a notebook in which a string is a Markdown cell and a (description, source) pair is a code cell."""
@@ -101,7 +104,8 @@ def test_setup_and_hardware_cells_are_found_by_id(tmp_path: Path) -> None:
     (tmp_path / "one.ipynb").write_text(json.dumps({"cells": cells}))
     page = build(tmp_path / "site", tmp_path)[1].read_text(encoding="utf-8")
     assert page.index('id="figure-3"') < page.index(">torch<")
-    assert page.count("your own CPU or GPUs") == 2
+    assert page.count("your own CPU or GPUs") == 1
+    assert page.index("your own CPU or GPUs") < page.index("no controls") < page.index("TrainingLab")
     assert "show only their code" not in page
 
 
@@ -264,10 +268,10 @@ def test_rebuild_deletes_the_assets_that_no_page_needs(lessons: Path, tmp_path: 
 
 
 @pytest.mark.parametrize("options", [[], ["--home", "https://example.org/lu"]])
-def test_build_says_if_links_become_plain_text(lessons: Path, tmp_path: Path, options: list[str]) -> None:
+def test_build_says_how_to_keep_links(lessons: Path, tmp_path: Path, options: list[str]) -> None:
     result = CliRunner().invoke(app, ["course", "site", str(tmp_path / "site"), "--notebooks", str(lessons), *options])
     assert result.exit_code == 0
-    assert ("became plain text" in result.stdout) == (not options)
+    assert ("To keep them, pass --home" in result.stdout) == (not options)
 
 
 @pytest.mark.sampled
@@ -306,6 +310,9 @@ def test_course_site_is_small_self_contained_and_free_of_solutions(tmp_path: Pat
         assert page.count("<h1") == 1
         assert "importlib" not in page, f"{name} shows the install cell"
         assert page.count("<!-- =") == 0
+        assert "<a>" not in page, f"{name} points to a file without saying where it is"
+        if name[0].isdigit():
+            assert not NEEDS_KERNEL.findall(HIDDEN.sub("", page)), f"{name} has instructions for the notebook"
         for target in re.findall(r'(?:href|src)="([^"]*)"', page):
             file, _, part = unquote(html.unescape(target)).partition("#")
             if not re.match(r"\w+:", file):
@@ -329,6 +336,32 @@ def test_linked_glossary_becomes_a_page(tmp_path: Path) -> None:
     assert '<a href="index.html">notebook</a>' in glossary
     assert '<td><a href="00_start_here.html">00</a></td>' in glossary
     assert not re.search(r"<td>\d\d</td>", glossary)
+
+
+@pytest.mark.parametrize("home", ["", "https://example.org/lu"])
+def test_pointer_to_the_manual_is_a_link_or_names_the_file(home: str, tmp_path: Path) -> None:
+    text = "# One\n\nSee the [claims](../docs/comparisons.md#the-claims) and [core/run.py](../minilayup/core/run.py)."
+    write_notebook(tmp_path / "in", "one.ipynb", text)
+    index, page = (page.read_text("utf-8") for page in build(tmp_path / "site", tmp_path / "in", home=home))
+    sentence = re.sub("<[^>]*>", "", re.findall("<p>(See .*)</p>", page)[0])
+    if home:
+        assert sentence == "See the claims and core/run.py."
+    else:
+        assert sentence == "See the claims (docs/comparisons.md) and minilayup/core/run.py."
+    assert page.count('href="index.html#manual"') == (0 if home else 2)
+    assert ('id="manual"' in index) == (not home)
+
+
+def test_cell_that_waits_for_an_answer_does_not_ask_to_be_run(tmp_path: Path) -> None:
+    waiting = {"output_type": "stream", "name": "stdout", "text": "Run this cell again."}
+    result = {"output_type": "display_data", "data": {"text/plain": "Your curve"}}
+    code = 'if lesson.has_passed("04.4", answer_04_4):\n    race()'
+    cells = [{"cell_type": "code", "source": code, "outputs": [output]} for output in (waiting, result)]
+    (tmp_path / "one.ipynb").write_text(json.dumps({"cells": cells}))
+    page = build(tmp_path / "site", tmp_path)[1].read_text("utf-8")
+    assert "Run this cell again." not in page
+    assert page.count("runs your answer") == 1
+    assert "Your curve" in page
 
 
 def test_stored_outputs_are_shown_without_a_run(tmp_path: Path) -> None:
