@@ -35,7 +35,7 @@ IMAGE = re.compile(r'<img src="data:[^"]*" alt="([^"]*)" width="(\d+)"')
 SETTING = re.compile(r"\*\*([^*]+)\*\* to (\d+(?:\.\d+)?|\*[^*]+\*)")  # In a widget's steps: Set **Slack** to 8.
 STEP = re.compile(r"(?m)^\d\. (.*)")
 NOTE = "Run the cell to use this interactive figure."
-SUMMARY = "Make a prediction. Then run the cell, or show the result here."
+SUMMARY = 'Make a prediction. Then <span class="notebook">run the cell, or </span>show the result here.'
 WIDGET_QUESTION = "What does each of the steps above do to the training loss?"
 COLLAPSED = f"<p><b>{{question}}</b></p><details><summary>{SUMMARY}</summary>{{image}}</details>"
 
