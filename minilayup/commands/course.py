@@ -15,20 +15,24 @@ from .common import output_folder, plain_errors
 lazy from ..course.grading import handout
 lazy from ..course.grading.confirmation import close_surpassed, confirm_grades
 lazy from ..course.grading.download import match_download
-lazy from ..course.grading.gradebook import Gradebook, lock_folder
+lazy from ..course.grading.gradebook import Gradebook, check_is_gradebook, lock_folder
 lazy from ..course.grading.handout import write_new_files
+lazy from ..course.grading.migration import open_enrollment
 lazy from ..course.grading.otter import write_tests
 lazy from ..course.grading.parameters import find_parameterized_exercises, get_default_parameters, read_parameters
 lazy from ..course.grading.project import PROJECT
-lazy from ..course.grading.records import GRADABLE, StudentRecord, describe_lessons
+lazy from ..course.grading.records import GRADABLE, StudentRecord, describe_lessons, find_lesson, list_lessons
 lazy from ..course.grading.report import write_results, write_tables
+lazy from ..course.grading.resolutions import Resolutions
 lazy from ..course.grading.results import ClassResults, finalize_results
 lazy from ..course.grading.roster import load_roster
 lazy from ..course.grading.runner import grade_download
 lazy from ..course.grading.settings import Settings
 lazy from ..course.grading.summary import (
+    describe_grade,
     describe_matches,
     describe_open_items,
+    describe_overrides,
     describe_weekly_files,
     describe_wrong_maximum,
 )
@@ -273,12 +277,69 @@ def grade(
         num_graded = len({record.identity for record in records if not record.is_pending})
         num_authors = len({record.identity for record in results.submissions if record.identity})
         typer.echo(f"\nStudents: {num_graded} graded, {num_authors} in all. Wrote {', '.join(map(str, files))}")
-        _echo_lines(describe_weekly_files(download, book))
+        submitted = list_lessons(match.record for match in download.matches if match.student is not None)
+        _echo_lines(describe_weekly_files(out, submitted))
+        _echo_lines(describe_overrides(results, download.lessons))
         _echo_lines(describe_open_items(download, book, results))
         _echo_lines(describe_wrong_maximum(download, results, class_list, lessons))
-        pending = {record.key for record in book if record.is_pending}
+        pending = {record.key for record in results.submissions if record.is_pending}
         if any(match.reason or match.record.key in pending for match in download.matches):
             raise typer.Exit(1)
+
+
+def override(
+    student: Annotated[str, typer.Argument(help="Name or ID of the student.")],
+    exercise: Annotated[
+        str,
+        typer.Argument(
+            help="Exercise such as 04.2, a part of the project such as 'project 4', or its test 'project 4.3'."
+        ),
+    ],
+    points: Annotated[float | None, typer.Option(help="Points for the exercise, in steps of 0.5.")] = None,
+    reason: Annotated[str, typer.Option(help="Reason for the student's feedback. Required with --points.")] = "",
+    withdraw: Annotated[bool, typer.Option("--withdraw", help="Return to the grader's result instead.")] = False,
+    out: Annotated[Path, typer.Option(help="Output folder of 'course grade'.")] = Path("grades"),
+) -> None:
+    """Set a student's points for an exercise, and rewrite the feedback and the import files.
+
+    The points apply to all of the student's submissions, and remain after a regrade.
+    """
+    with plain_errors(), _interrupt_on_termination(), ExitStack() as stack:
+        if (points is None, not reason.strip()) != (withdraw, withdraw):
+            raise ArgumentError("Pass either --points and a --reason for the student, or only --withdraw.")
+        check_is_gradebook(out.expanduser())
+        out = output_folder(out)
+        stack.enter_context(lock_folder(out))
+        book = Gradebook(out)
+        enrollment, adopted = open_enrollment(book)
+        book.records |= {record.key: record for record in adopted}  # They are stored once the arguments are accepted.
+
+        students = Resolutions(out, enrollment).find_students(student, book)
+        if len(students) != 1:
+            found = " / ".join(sorted(map(str, students))) or "no student"
+            raise ArgumentError(to_printable(f"{student!r} matches {found}. Pass one student's full name or ID."))
+        chosen = students.pop()
+        results = ClassResults(book, enrollment)
+        lesson = find_lesson(exercise)
+        if lesson not in results.by_lesson:
+            graded = ", ".join(results.by_lesson) or "none"
+            raise ArgumentError(
+                f"{exercise!r} belongs to no lesson in this grade book, which has {graded}. "
+                "Pass an ID such as 04.2 or 'project 4', after grading a download with its --lesson."
+            )
+        entry = results.overrides.make(chosen, exercise, points, reason, results.get_edition(lesson))
+
+        try:
+            enrollment.save(out)
+            book.write(adopted)
+            book.add_override(entry)
+            results = finalize_results(book, enrollment, regraded=[])
+            write_results(out, results)
+        except KeyboardInterrupt:
+            raise KeyboardInterrupt("The reports may be out of date. Rerun the command.") from None
+        _echo_lines([f"{exercise} has the grader's result again." if withdraw else str(entry)])
+        _echo_lines(describe_grade(results, chosen, lesson))
+        _echo_lines([f"Rewrote the reports in {out}.", *describe_weekly_files(out, [lesson])])
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""A grade book of format 2 opens without regrading. ``tests/course/grading/test_regrading.py`` covers format 1."""
+"""A stored grade book opens without regrading. ``tests/course/grading/test_regrading.py`` has more on format 1."""
 
 import shutil
 from pathlib import Path
@@ -95,6 +95,36 @@ def test_grade_book_of_format_3_keeps_its_project_and_its_parameters(tmp_path, m
         assert {name: course.read(name) for name in expected} == expected
     assert [points for _, points in course.points()] == ["13", "0", "0"]
     assert Enrollment.load(course.out).parameters == {"04": {"04.1": {"lr": 0.04}}}
+
+
+def test_grade_book_of_format_4_keeps_its_overrides(tmp_path, monkeypatch):
+    monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
+    shutil.copytree(GRADEBOOKS / "format-4", tmp_path, dirs_exist_ok=True)
+    course = Course(tmp_path)
+    expected = {name: course.read(name) for name in ("points.csv", "canvas/04.csv")}
+    assert "0 graded" in course.grade("submissions.zip", "--lesson", "04")
+    assert {name: course.read(name) for name in expected} == expected
+    assert course.canvas() == {"101": "2", "102": "1", "103": "0.5"}
+    assert "Still in doubt: 04.2\n" in course.override("101", "04.2")
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("folder", sorted(GRADEBOOKS.iterdir()), ids=lambda folder: folder.name)
+def test_every_grade_book_takes_an_override_and_keeps_its_other_points(folder, tmp_path, monkeypatch):
+    monkeypatch.setattr("minilayup.course.grading.report.render_page", lambda records, lessons: "")
+    course = Course(tmp_path)
+    shutil.copytree(folder / "grades", course.out)
+    first, *others = course.read("points.csv")
+    lesson = next(column for column in first if column.isdecimal())
+    totals = []
+    for points in (0, 1):
+        course.override(first["number"], f"{lesson}.1", points)
+        changed, *unchanged = course.read("points.csv")
+        totals.append(int(changed["points"]))
+        assert unchanged == others
+    assert totals[1] - totals[0] == 1
+    course.override(first["number"], f"{lesson}.1")
+    assert course.read("points.csv") == [first, *others]
 
 
 @pytest.mark.grading

@@ -1,6 +1,6 @@
 """The ways in which an open grade becomes final without running its notebook again."""
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 
 from ...errors import ArgumentError
@@ -27,9 +27,9 @@ def confirm_grades(
     authors = resolutions.list_authored(book)
     chosen: set[Student] = set()
     for reference in references:
-        students = {author for author, record in authors if reference in (record.student, "all")}
-        students.update(map(resolutions.resolve, resolutions.enrollment.find_by_reference(reference)))
-        if len(students) != 1 and reference != "all":
+        is_all = reference == "all"
+        students = {author for author, _ in authors} if is_all else resolutions.find_students(reference, book)
+        if len(students) != 1 and not is_all:
             raise ArgumentError(f"--confirm {reference!r} matches {len(students)} students. Pass one student's ID.")
         chosen |= students
     for author, record in authors:
@@ -40,7 +40,7 @@ def confirm_grades(
 def close_surpassed(book: Gradebook, resolutions: Resolutions) -> Iterator[str]:
     """Close the open grades whose authors already have all points from another notebook, and yield a line on each."""
     authors = resolutions.list_authored(book)
-    final: Counter[tuple[Student, str]] = Counter()
+    final: defaultdict[tuple[Student, str], float] = defaultdict(int)
     for author, record in authors:
         for notebook in record.books:
             if notebook.digest and not notebook.is_open:  # An open regrade puts the earlier points in doubt.

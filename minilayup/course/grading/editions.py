@@ -5,7 +5,7 @@ A later edition of a lesson adds exercises, which must not change the totals of 
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from statistics import multimode
 
@@ -40,14 +40,18 @@ def find_other_release(cells: Sequence[str]) -> str | None:
     return ".".join(map(str, max(tuple(map(int, stated)), LAST_FOR_ALL_HANDOUTS)))
 
 
-def choose_editions(records: Iterable[StudentRecord], reported: Mapping[str, int]) -> dict[str, int]:
+def choose_editions(authored: Iterable[tuple[Hashable, StudentRecord]], reported: Mapping[str, int]) -> dict[str, int]:
     """Return the edition that most students submitted, for each submitted lesson. The earlier edition wins a tie.
 
     It is never earlier than the one that was ``reported`` for the lesson, because that would take points away.
     """
+    owned: defaultdict[Hashable, list[GradedNotebook]] = defaultdict(list)
+    for author, record in authored:
+        owned[author] += record.books
+
     submitted = defaultdict(list)
-    for record in records:
-        for lesson, best in record.confirm().best.items():
+    for books in owned.values():
+        for lesson, best in StudentRecord("", "", books=books).confirm().best.items():
             submitted[lesson].append(best.edition)
     return {lesson: max(min(multimode(submitted[lesson])), reported.get(lesson, 1)) for lesson in sorted(submitted)}
 

@@ -12,6 +12,8 @@ from .project import PROJECT, list_parts
 from .records import GradedNotebook, StudentRecord, count_max_points, get_exercises
 
 NOT_ATTEMPTED = "– Not attempted."
+NO_FILE = "– There was nothing to grade."
+OVERRIDDEN = "{0.points:g} of {0.max_points} points, set by the instructor for the reason above"
 PROJECT_SUFFIXES = (".zip", ".py", ".md")  # Of the project's files under whose names `wrap_feedback` can return it.
 
 
@@ -19,8 +21,8 @@ def format_feedback(record: StudentRecord, lessons: Mapping[str, int]) -> str:
     """Format a student's points, the grader's remarks and the verdict on each exercise of ``lessons``."""
     total = f"{record.points(lessons)} of {count_max_points(lessons)} points"
     lines = [f"{record.name}: {'not graded yet' if record.is_pending and not record.best else total}", ""]
-    if record.remarks:
-        lines += [f"* {remove_advice(remark)}" for remark in record.remarks]
+    if remarks := [*map(remove_advice, record.remarks), *map(str, record.overrides)]:
+        lines += [f"* {remark}" for remark in remarks]
         lines.append("")
 
     best = record.best
@@ -34,11 +36,12 @@ def format_feedback(record: StudentRecord, lessons: Mapping[str, int]) -> str:
             continue
 
         lines += [f"{title}: {notebook.points} of {count_max_points(lessons, only=lesson)} points", ""]
-        lines += _describe_tests(notebook) if is_project else _describe_exercises(notebook)
+        untried = NOT_ATTEMPTED if notebook.file else NO_FILE
+        lines += _describe_tests(notebook, untried) if is_project else _describe_exercises(notebook, untried)
     return "\n".join(lines)
 
 
-def _describe_exercises(notebook: GradedNotebook) -> Iterator[str]:
+def _describe_exercises(notebook: GradedNotebook, untried: str) -> Iterator[str]:
     for id, verdict in notebook.verdicts.items():
         exercise = get_exercises(notebook.lesson).get(id)
         if exercise is None:
@@ -46,18 +49,22 @@ def _describe_exercises(notebook: GradedNotebook) -> Iterator[str]:
         elif verdict.tried or exercise.graded:
             suffix = "" if exercise.graded else " (optional)"
             # A cell that fails never assigns its answer, and leaves a note.
-            missing = "– No answer was found. A remark above may say why." if notebook.notes else NOT_ATTEMPTED
-            yield from (f"{id} {exercise.title}{suffix}", str(verdict) if verdict.tried else missing, "")
+            missing = "– No answer was found. A remark above may say why." if notebook.notes else untried
+            outcome = str(verdict) if verdict.tried else missing
+            if override := notebook.find_override(id):
+                outcome = f"{OVERRIDDEN.format(override)}. The automatic result does not count:\n{outcome}"
+            yield from (f"{id} {exercise.title}{suffix}", outcome, "")
 
 
-def _describe_tests(result: GradedNotebook) -> Iterator[str]:
+def _describe_tests(result: GradedNotebook, untried: str) -> Iterator[str]:
     for part in list_parts():
-        verdicts = {name: result.verdicts[id] for id, name in part.tests.items() if id in result.verdicts}
-        points = part.points_per_test * sum(verdict.passed for verdict in verdicts.values())
-        yield f"{part.title}: {points} of {part.points_per_test * len(part.tests)} points"
-        for name, verdict in verdicts.items():
-            outcome = "✔ Passed." if verdict.passed else str(verdict) if verdict.tried else NOT_ATTEMPTED
-            yield textwrap.indent(f"{name} {outcome}", "  ")
+        verdicts = {id: result.verdicts[id] for id in part.tests if id in result.verdicts}
+        yield f"{part.title}: {result.count_points(part.tests)} of {part.points_per_test * len(part.tests)} points"
+        for id, verdict in verdicts.items():
+            outcome = "✔ Passed." if verdict.passed else str(verdict) if verdict.tried else untried
+            if override := result.find_override(id):
+                outcome = f"(replaced by the instructor's points for {override.exercise}) {outcome}"
+            yield textwrap.indent(f"{part.tests[id]} {outcome}", "  ")
         yield ""
 
 

@@ -1,7 +1,8 @@
 """The grade book: an append-only JSON Lines file in which the last line for each submission counts.
 
 A line is written as soon as a submission is graded, so an interrupted run can resume. Each line states its format;
-a line without one has format 1. `report` turns the grade book into files for people and learning platforms.
+a line without one has format 1. The instructor's overrides have lines of their own. `report` turns the grade book into
+files for people and learning platforms.
 """
 
 import json
@@ -14,10 +15,10 @@ from typing import Any
 lazy import fcntl  # Not available on Windows, where the rest of the package must still import.
 
 from ...errors import ArgumentError, warn
-from .records import StudentRecord, from_json
+from .records import Override, StudentRecord, from_json, to_json
 
 FILE = "book.jsonl"
-FORMAT = 3  # Format 2 lacks the project, whose results its readers would call corrupt.
+FORMAT = 4  # Format 3 lacks overrides, and format 2 also the project. Their readers would call either corrupt.
 
 
 class Gradebook:
@@ -25,6 +26,7 @@ class Gradebook:
 
     Attributes:
         records: The records by `StudentRecord.key`.
+        overrides: Every override and withdrawal, from oldest to newest.
 
     Raises:
         ArgumentError: If the folder has a grade book that is corrupt or was written by a later version.
@@ -34,6 +36,7 @@ class Gradebook:
         self.folder = folder
         self._file = folder / FILE
         self.records: dict[tuple[str, str, str], StudentRecord] = {}
+        self.overrides: list[Override] = []
         if self._file.exists():
             self._load()
 
@@ -54,7 +57,7 @@ class Gradebook:
 
     def write(self, records: Sequence[StudentRecord]) -> None:
         """Store records as they are and flush them to disk."""
-        self._append([asdict(record) for record in records])
+        self._append([to_json(record) for record in records])
         self.records |= {record.key: record for record in records}
 
     def remove(self, records: Sequence[StudentRecord]) -> None:
@@ -62,6 +65,11 @@ class Gradebook:
         self._append([{"removed": record.key} for record in records])
         for record in records:
             del self.records[record.key]
+
+    def add_override(self, override: Override) -> None:
+        """Store an override or its withdrawal, and flush it to disk."""
+        self._append([{"override": asdict(override)}])
+        self.overrides.append(override)
 
     def _append(self, entries: list[dict[str, Any]]) -> None:
         if not entries:
@@ -97,6 +105,8 @@ class Gradebook:
             check_format(self._file, entry.pop("format", 1))
             if "removed" in entry:
                 self.records.pop(tuple(entry["removed"]), None)
+            elif "override" in entry:
+                self.overrides.append(Override(**entry["override"]))
             else:
                 record = from_json(entry)
                 self.records[record.key] = record
@@ -113,6 +123,12 @@ def explain_corruption(what: str, fix: str) -> Iterator[None]:
         raise ArgumentError(f"{what} is corrupt ({type(error).__name__}: {error}). {fix}") from None
 
 
+def check_is_gradebook(folder: Path) -> None:
+    """Raise an `ArgumentError` unless a folder has a grade book."""
+    if not os.path.isfile(folder / FILE):
+        raise ArgumentError(f"{str(folder)!r} has no grade book ({FILE}). Pass the --out of 'minilayup course grade'.")
+
+
 def check_format(file: Path, format: int) -> None:
     """Raise an `ArgumentError` if a file of the grade book was written by a later version."""
     if format > FORMAT:
@@ -125,6 +141,8 @@ def check_format(file: Path, format: int) -> None:
 @contextmanager
 def lock_folder(folder: Path) -> Iterator[None]:
     """Keep other graders out of a grade book's folder, because they would overwrite each other's students."""
+    if os.name != "posix":
+        raise ArgumentError("A grade book cannot be locked on this system. Use Linux, macOS or WSL.")
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         try:

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from operator import attrgetter
 from statistics import mode
@@ -26,16 +26,65 @@ LEGACY_MISMATCH_NOTE = "lesson {lesson} asks with other numbers than this studen
 
 
 @dataclass(frozen=True)
+class Override:
+    """The points that the instructor has given a student for an exercise, in place of the grader's.
+
+    Attributes:
+        identity: The `Student.id` of the student.
+        student: A description that finds the student if the enrollment has to be rebuilt.
+        exercise: An ID such as "04.2", "project 4.3" for a test of the project, or "project 4" for a part.
+        points: The points, or None if this entry withdraws an earlier one.
+        reason: The reason that the student is given.
+    """
+
+    identity: str
+    student: str
+    exercise: str
+    points: float | None
+    reason: str
+
+    @property
+    def lesson(self) -> str:
+        """The lesson of the exercise."""
+        return find_lesson(self.exercise)
+
+    @property
+    def ids(self) -> list[str]:
+        """The IDs of the verdicts that it replaces: a part's tests, or else the exercise itself."""
+        tests = get_points(PROJECT) if self.lesson == PROJECT else {}
+        return [id for id in tests if id.startswith(f"{self.exercise}.")] or [self.exercise]
+
+    @property
+    def max_points(self) -> int:
+        """The points that the exercise is worth."""
+        return sum(get_points(self.lesson).get(id, 0) for id in self.ids)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it awards all points."""
+        return self.points == self.max_points
+
+    def overlaps(self, other: Override) -> bool:
+        """Return whether both replace the same verdict."""
+        return not set(self.ids).isdisjoint(other.ids)
+
+    def __str__(self) -> str:
+        return f"{self.exercise} was set to {self.points:g} of {self.max_points} pt by the instructor: {self.reason}"
+
+
+@dataclass(frozen=True)
 class GradedNotebook:
     """The grading result for one notebook, or for one copy of the project's package.
 
     Attributes:
         lesson: The lesson number, such as "04", or "project".
-        file: The name of the notebook or package.
+        file: The name of the notebook or package. It is "" in a result that only holds overrides.
         verdicts: The verdict for each exercise ID.
         notes: Problems found while reading or running the notebook.
         digest: The `StudentRecord.digest` that it was graded under, or "" if grading or a regrade is incomplete.
         origin: The name of the submitted file that it is or was unpacked from.
+        in_doubt: The IDs of the exercises that left the grade open. Formats before 4 lack them.
+        overrides: The author's overrides for the lesson. `Overrides` adds them, and they are not stored here.
     """
 
     lesson: str
@@ -44,12 +93,31 @@ class GradedNotebook:
     notes: list[str] = field(default_factory=list)
     digest: str = ""
     origin: str = ""
+    in_doubt: list[str] = field(default_factory=list)
+    overrides: list[Override] = field(default_factory=list)
 
     @property
-    def points(self) -> int:
-        """The points of the exercises that passed."""
-        points = get_points(self.lesson)
-        return sum(points.get(id, 0) for id, verdict in self.verdicts.items() if verdict.passed)
+    def points(self) -> float:
+        """The points of the overrides, and of the other exercises that passed."""
+        return self.count_points(get_points(self.lesson))
+
+    def count_points(self, ids: Collection[str]) -> float:
+        """Return the points for some graded exercises."""
+        passed = [id for id, verdict in self.verdicts.items() if verdict.passed and id in ids]
+        earned = [get_points(self.lesson)[id] for id in passed if not self.find_override(id)]
+        given = [override.points or 0 for override in self.overrides if all(id in ids for id in override.ids)]
+        return sum_points([*earned, *given])
+
+    def find_override(self, id: str) -> Override | None:
+        """Return the override that replaces the verdict on an exercise, or None."""
+        return next((override for override in self.overrides if id in override.ids), None)
+
+    @property
+    def undecided(self) -> list[str]:
+        """The IDs of the exercises that keep an open grade open. If they were not recorded, any that failed may."""
+        graded = [id for id in self.verdicts if id in get_points(self.lesson)]
+        doubts = self.in_doubt or [id for id in graded if not self.verdicts[id].passed] or graded
+        return [id for id in graded if id in doubts and not self.find_override(id)]
 
     @property
     def is_open(self) -> bool:
@@ -176,9 +244,14 @@ class StudentRecord:
         ranked = sorted(self.books, key=attrgetter("lesson", "points"))
         return {notebook.lesson: notebook for notebook in ranked if not notebook.is_open}
 
-    def points(self, lessons: Iterable[str]) -> int:
+    def points(self, lessons: Iterable[str]) -> float:
         """Return the student's total points in the given lessons."""
-        return sum(notebook.points for lesson, notebook in self.best.items() if lesson in lessons)
+        return sum_points(notebook.points for lesson, notebook in self.best.items() if lesson in lessons)
+
+    @property
+    def overrides(self) -> list[Override]:
+        """The overrides in all lessons."""
+        return sorted({override for book in self.books for override in book.overrides}, key=attrgetter("exercise"))
 
     @property
     def remarks(self) -> list[str]:
@@ -193,8 +266,18 @@ class StudentRecord:
                 )
         for notebook in self.books:
             if notebook.is_open:
-                remarks += [f"{notebook.file} has {notebook.points} pt so far", *notebook.notes]
+                subject = notebook.file or describe_lessons([notebook.lesson])
+                doubts = f" (in doubt: {', '.join(notebook.undecided)})" if notebook.undecided else ""
+                remarks += [f"{subject} has {notebook.points} pt so far{doubts}", *notebook.notes]
         return remarks
+
+
+def to_json(record: StudentRecord) -> dict[str, Any]:
+    """Return the JSON object of a student record's line in the grade book."""
+    data = asdict(record)
+    for notebook in data["books"]:
+        del notebook["overrides"]
+    return data
 
 
 def from_json(data: dict[str, Any]) -> StudentRecord:
@@ -206,6 +289,17 @@ def from_json(data: dict[str, Any]) -> StudentRecord:
         if notebook["lesson"] not in GRADABLE:
             raise ValueError(f"there is no lesson {notebook['lesson']}")
     return StudentRecord(**data, books=notebooks)
+
+
+def sum_points(points: Iterable[float]) -> float:
+    """Add up points. A whole number is returned as an `int`, so that the reports show 2 instead of 2.0."""
+    total = sum(points)
+    return int(total) if total.is_integer() else total
+
+
+def find_lesson(exercise: str) -> str:
+    """Return the lesson in an exercise's ID, such as "04" for "04.2" and "project" for "project 4.3"."""
+    return exercise.replace(" ", ".").partition(".")[0]
 
 
 def describe_lessons(lessons: Iterable[str], conjunction: str = "and") -> str:

@@ -94,6 +94,11 @@ class Resolutions:
         """Return the stored results that have an author, each after that author."""
         return [(author, record) for record in records if (author := self.find_author(record))]
 
+    def find_students(self, reference: str, records: Iterable[StudentRecord]) -> set[Student]:
+        """Return the students whom the instructor may mean by a name, an ID or the label of a stored result."""
+        authors = self.list_authored(record for record in records if record.student == reference)
+        return {*(author for author, _ in authors), *map(self.resolve, self.enrollment.find_by_reference(reference))}
+
     def list_warnings(self, records: Iterable[StudentRecord]) -> list[str]:
         """Describe the rows that have no effect on any of a grade book's records."""
         unused = {key: line for key, line in self._lines.items() if key not in self.problems}

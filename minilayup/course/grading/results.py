@@ -4,18 +4,32 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
+from ..exercise import Verdict
 from .editions import apply_editions, choose_editions
 from .enrollment import Enrollment, Student
 from .feedback import PROJECT_SUFFIXES
 from .file_names import make_unique, to_file_name
 from .gradebook import Gradebook
 from .labels import CANVAS, MOODLE, format_label
+from .overrides import Overrides
 from .project import PROJECT
-from .records import NO_SUBMISSION_NOTE, StudentRecord, describe_lessons, get_exercises, list_lessons, split_assignment
+from .records import (
+    NO_SUBMISSION_NOTE,
+    OPEN_NOTE,
+    GradedNotebook,
+    StudentRecord,
+    describe_lessons,
+    get_exercises,
+    get_points,
+    list_lessons,
+    split_assignment,
+)
 from .resolutions import Resolutions
 from .text import drop_repeats
 
 UNMATCHED_NOTE = "a submission that may be this student's has not been assigned yet"
+UNGRADED_NOTE = f"{OPEN_NOTE}a submission that may be this student's has not been graded yet"
+NO_ANSWER = Verdict(False, "", "", tried=False)
 MAX_MOODLE_NAME_LENGTH = 45  # Leaves space in a file name for the participant number and Moodle's suffix.
 
 
@@ -31,8 +45,11 @@ class ClassResults:
 
     Attributes:
         students: The combined record of each student who is on the roster or has submitted work.
-        submissions: The grade book's records. Their ``identity`` is the student whom they count for, or "".
-        editions: The edition of each lesson that has at least one graded notebook.
+        submissions: The grade book's records with overrides. Their ``identity`` is the student whom they count for,
+            or "".
+        overrides: The instructor's overrides.
+        submitted_editions: The edition of each lesson that has at least one graded notebook.
+        editions: The same, including the lessons that only have overrides.
         imports: For "canvas" and for each Moodle assignment, the students' records under the platform's IDs.
         by_lesson: For each lesson, the records of the students who submitted it, without the other lessons.
     """
@@ -41,12 +58,17 @@ class ClassResults:
         self.enrollment = enrollment
         resolutions = Resolutions(book.folder, enrollment)
         self._numbers = {system: _list_platform_ids(system, resolutions) for system in enrollment.accounts}
+        self.overrides = Overrides(book, resolutions)
 
         self.submissions: list[StudentRecord] = []
         owned: dict[Student, list[StudentRecord]] = {student: [] for student in enrollment.students.values()}
         awaited: defaultdict[str, list[StudentRecord]] = defaultdict(list)
+        self.submitted_editions = choose_editions(resolutions.list_authored(book), enrollment.editions)
+        overridden = {override.lesson for own in self.overrides.by_student.values() for override in own}
+        self.editions = {lesson: self.get_edition(lesson) for lesson in sorted({*self.submitted_editions, *overridden})}
         for record in book:
             if author := resolutions.find_author(record):
+                record = self.overrides.apply(record, self.editions)
                 self.submissions.append(replace(record, identity=author.id))
                 owned[author].append(record)
             else:
@@ -54,11 +76,12 @@ class ClassResults:
                 self.submissions.append(replace(record, identity="", status="unmatched" if is_unmatched else "ignored"))
                 for id in record.candidates:
                     awaited[id].append(record)
+        for student in self.overrides.by_student:
+            owned[student] += self._fill_gaps(student, [*owned[student], *awaited.get(student.id, [])])
         self._owned = {student: records for student, records in owned.items() if student.is_enrolled or records}
 
         students = self._combine_all(self._owned, enrollment.assignment, awaited)
         students.sort(key=lambda record: () if enrollment.students[record.identity].is_enrolled else _sort_key(record))
-        self.editions = choose_editions(students, enrollment.editions)
         self.students = [apply_editions(record, self.editions) for record in students]
         lessons = list_lessons(record for records in self._owned.values() for record in records) | self.editions.keys()
         self.by_lesson = {lesson: self._select_lesson(lesson) for lesson in sorted(lessons)}
@@ -70,19 +93,36 @@ class ClassResults:
 
     def get_edition(self, lesson: str) -> int:
         """Return the edition that a lesson is reported for. Without a graded notebook, it is the latest."""
-        return self.editions.get(lesson) or max((each.edition for each in get_exercises(lesson).values()), default=1)
+        editions = [exercise.edition for exercise in get_exercises(lesson).values()]
+        return self.submitted_editions.get(lesson) or max(editions, default=1)
 
-    def list_unimported(self) -> Iterator[str]:
-        """Yield each student who has points that are in no import file, if the class uses a learning platform."""
+    def list_unimported(self, students: Iterable[StudentRecord]) -> Iterator[str]:
+        """Yield each of the students whose points are in no import file, if the class uses a learning platform."""
         imported = {
             (record.identity, lesson)
             for system, records in self.imports.items()
             for record in records
             for lesson in (self.editions if system == CANVAS else split_assignment(system))
         }
-        for record in self.students if self.imports else []:
+        for record in students if self.imports else []:
             if lessons := [lesson for lesson in record.best if (record.identity, lesson) not in imported]:
                 yield f"{record.name}, {describe_lessons(lessons)}"
+
+    def _fill_gaps(self, student: Student, records: Sequence[StudentRecord]) -> list[StudentRecord]:
+        """Return a result without answers for each lesson in which a student has an override, but no notebook."""
+        graded = {notebook.lesson for record in records for notebook in record.books}
+        blanks = []
+        for lesson in sorted(self.editions.keys() - graded):
+            if self.overrides.select(student, lesson, self.editions):
+                # A submission that is still to be graded may be worth the other exercises' points.
+                is_open = any(record.is_pending and lesson in (record.lessons or {lesson}) for record in records)
+                edition = self.editions[lesson]
+                verdicts = dict.fromkeys([*get_exercises(lesson, edition), *get_points(lesson, edition)], NO_ANSWER)
+                notebook = GradedNotebook(lesson, "", verdicts, [UNGRADED_NOTE] if is_open else [])
+                blank = StudentRecord("", student.name, books=[notebook], identity=student.id, assignment=lesson)
+                blank = self.overrides.apply(blank, self.editions)
+                blanks.append(replace(blank, status="failed") if blank.open_lessons else blank)
+        return blanks
 
     def _combine_all(
         self,
@@ -195,7 +235,7 @@ def finalize_results(book: Gradebook, enrollment: Enrollment, regraded: Iterable
     for lesson in regraded:
         enrollment.editions.pop(lesson, None)
     results = ClassResults(book, enrollment)
-    enrollment.editions |= results.editions
+    enrollment.editions |= results.submitted_editions
     enrollment.save(book.folder)
     return results
 

@@ -12,6 +12,7 @@ from ...host.limits import count_usable_cores, read_available_memory
 from ..lesson import LESSONS, Numbers
 from .checker import Checker
 from .class_parameters import list_disagreements
+from .conditions import find_condition
 from .confinement import check_confinement
 from .contents import open_submission, open_working_folder
 from .doubts import list_doubts
@@ -22,9 +23,11 @@ from .judge import SetupFailed, judge
 from .labels import MOODLE
 from .migration import iter_legacy_digests
 from .notebook import Notebook
+from .overrides import Overrides
+from .packages import Package
 from .parameters import complete_parameters, derive_parameters, select_parameters
 from .project import PROJECT
-from .project_judge import ProjectJudge
+from .project_judge import PROJECT_CONDITIONS, ProjectJudge
 from .records import GradedNotebook, StudentRecord
 from .settings import Settings
 from .submissions import Submission
@@ -47,13 +50,14 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
         on_graded: Called with each record, once it is saved, and the number of submissions remaining.
 
     Returns:
-        The records of the submissions that this call graded or failed to grade.
+        The records of the submissions that this call graded or failed to grade, with their overrides.
 
     Raises:
         ArgumentError: If there is a submission to run, but it cannot be confined.
     """
     history = _History(book)
-    jobs = _plan_jobs(download, history, settings)
+    overrides = Overrides(book, download.resolutions)
+    jobs = _plan_jobs(download, history, overrides, settings)
     if jobs and settings.limits.is_confined:
         with create_workspace(is_confined=True) as workspace:
             check_confinement(workspace.prefix, workspace.environment)
@@ -65,7 +69,8 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
         try:
             futures = [pool.submit(grader.grade, job) for job in jobs]
             for future in iter_completed(futures):
-                records.append(history.add(future.result(), settings.again))
+                saved = history.add(future.result(), settings.again)
+                records.append(overrides.apply(saved, download.enrollment.editions))
                 on_graded(records[-1], len(futures) - len(records))
         except BaseException:  # Includes Ctrl-C. Saved records remain, so the same call resumes later.
             grader.stop.set()
@@ -108,7 +113,7 @@ class _Job:
         return hmac.new(settings.key.encode(), message.encode(), "sha256").hexdigest()
 
 
-def _plan_jobs(download: Download, history: _History, settings: Settings) -> list[_Job]:
+def _plan_jobs(download: Download, history: _History, overrides: Overrides, settings: Settings) -> list[_Job]:
     """Return a job for each submission that needs grading, and update the author and assignment of the others."""
     jobs = []
     reassigned = []
@@ -127,8 +132,9 @@ def _plan_jobs(download: Download, history: _History, settings: Settings) -> lis
             digests = (job.compute_digest(settings, has_mismatch) for has_mismatch in (False, True))
             # A digest covers the whole file of --numbers, of which the grade book remembers only the graded lessons.
             remembered = () if settings.parameter_option else download.enrollment.enforced_lessons
-            is_remembered = bool(record.lessons) and record.lessons <= previous.best.keys() & remembered
-            is_graded = previous.status == "graded" and (is_remembered or any(map(previous.has_digest, digests)))
+            settled = overrides.apply(previous, download.enrollment.editions)
+            is_remembered = bool(record.lessons) and record.lessons <= settled.best.keys() & remembered
+            is_graded = settled.status == "graded" and (is_remembered or any(map(previous.has_digest, digests)))
         if settings.again or not is_graded:
             jobs.append(job)
         elif previous is not None:
@@ -209,7 +215,7 @@ class _Grader:
             with open_submission(job.submission, is_project) as contents:
                 notes = contents.notes
                 for package in contents.packages if is_project else ():
-                    books.append(self.project_judge.judge(package))
+                    books.append(self._grade_package(package))
                 for notebook in contents.notebooks:
                     if self.settings.is_selected(notebook.lesson):
                         books.append(self._grade_notebook(job, notebook))
@@ -228,6 +234,11 @@ class _Grader:
         digest = job.compute_digest(self.settings, has_mismatch)
         books = [replace(notebook, digest=digest) for notebook in books]
         return replace(job.record, digest=digest, books=books, notes=notes)
+
+    def _grade_package(self, package: Package) -> GradedNotebook:
+        result = self.project_judge.judge(package)
+        in_doubt = [id for id, verdict in result.verdicts.items() if find_condition(verdict.yours, PROJECT_CONDITIONS)]
+        return replace(result, in_doubt=in_doubt)
 
     def _grade_notebook(self, job: _Job, notebook: Notebook) -> GradedNotebook:
         failures = self.setup_failures[notebook.lesson]
@@ -253,9 +264,15 @@ class _Grader:
                     raise
                 file = to_printable(notebook.file.name)
                 origin = to_printable(notebook.origin)
-                notes = notebook.notes + judgment.notes + list_doubts(notebook, judgment)
-                notes += list_disagreements(notebook, judgment.notes, self.enrollment)
-                results.append(GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=origin))
+                disagreements = list_disagreements(notebook, judgment.notes, self.enrollment)
+                notes = notebook.notes + judgment.notes + list_doubts(notebook, judgment) + disagreements
+                result = GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=origin)
+                in_doubt = [
+                    id
+                    for id in (judgment.missing if result.is_open else [])
+                    if disagreements or list_doubts(notebook, replace(judgment, missing=[id]))
+                ]
+                results.append(replace(result, in_doubt=in_doubt))
         self.setup_failures[notebook.lesson] = []  # Other threads may still be reading the old list.
         return max(results, key=lambda result: (result.points, result.is_open))
 

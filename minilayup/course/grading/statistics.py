@@ -41,7 +41,8 @@ def count_misconceptions(records: Iterable[StudentRecord]) -> list[Misconception
         for notebook in record.best.values():
             for id, verdict in notebook.verdicts.items():
                 attempts[id] += verdict.tried
-                if verdict.tried and not verdict.passed:
+                override = notebook.find_override(id)
+                if verdict.tried and not verdict.passed and not (override and override.is_full):
                     hint = anonymize_hint(verdict)
                     # Hints that differ only in a student's numbers describe the same misconception.
                     template = re.sub(r"\d+([.,]\d+)*", "…", hint)
@@ -72,21 +73,22 @@ def _plot_points(records: Sequence[StudentRecord], lessons: Mapping[str, int]) -
     """Return an SVG histogram of the students' total points."""
     title = "Number of students by total points"
     max_points = count_max_points(lessons)
-    totals = range(max_points + 1)
     counts = Counter(record.points(lessons) for record in records)
+    step = 1 if all(total.is_integer() for total in counts) else 0.5  # An override can give half a point.
+    totals = [index * step for index in range(int(max_points / step) + 1)]
 
     with plotting.use_style():
         figure = plotting.canvas(height=2.4)
         axes = figure.subplots()
-        bars = axes.bar(totals, [counts[total] for total in totals], color=plotting.COLORS[0])
+        bars = axes.bar(totals, [counts[total] for total in totals], width=0.8 * step, color=plotting.COLORS[0])
         axes.bar_label(bars, [str(counts[total] or "") for total in totals])
         axes.margins(y=0.2)  # Leave space for the label of the tallest bar.
         axes.spines["left"].set_visible(False)
-        ticks = totals if max_points <= MAX_TICKS else totals[::10]
+        ticks = range(0, max_points + 1, 1 if max_points <= MAX_TICKS else 10)
         axes.set(title=title, xlabel=f"points (out of {max_points})", xticks=ticks, yticks=[])
         figure.set_layout_engine("constrained")
 
-    description = ", ".join(f"{counts[total]} scored {total}" for total in totals if counts[total])
+    description = ", ".join(f"{counts[total]} scored {total:g}" for total in totals if counts[total])
     return plotting.render(figure, f"{title}: {description}", "points")
 
 

@@ -1,12 +1,15 @@
 """The messages that tell the instructor how a download was matched and what remains to be done."""
 
-from collections.abc import Iterable, Iterator
+import shlex
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
 
 from .columns import find_maximum_grade
 from .download import Download
+from .enrollment import Student
 from .gradebook import Gradebook
 from .labels import CANVAS
-from .records import count_max_points, describe_lessons, list_lessons, split_assignment
+from .records import count_max_points, describe_lessons, split_assignment
 from .results import ClassResults
 from .roster import Roster
 
@@ -70,12 +73,43 @@ def _describe_roster(download: Download, roster: Roster | None) -> Iterator[str]
         yield "  The participant numbers are not used, because they do not belong to this assignment."
 
 
-def describe_weekly_files(download: Download, book: Gradebook) -> Iterator[str]:
-    """Yield lines on the files to upload for each lesson of the download."""
-    for lesson in sorted(list_lessons(match.record for match in download.matches if match.student is not None)):
+def describe_weekly_files(folder: Path, lessons: Iterable[str]) -> Iterator[str]:
+    """Yield lines on the files in a grade book's folder to upload for each lesson."""
+    for lesson in sorted(lessons):
         patterns = (f"canvas/{lesson}.*", f"moodle/*{lesson}*.csv", f"feedback-{lesson}")
-        if files := [str(file) for pattern in patterns for file in sorted(book.folder.glob(pattern))]:
+        if files := [str(file) for pattern in patterns for file in sorted(folder.glob(pattern))]:
             yield f"For {describe_lessons([lesson])} alone: {', '.join(files)}"
+
+
+def describe_overrides(results: ClassResults, lessons: Collection[str]) -> Iterator[str]:
+    """Yield lines on the overrides in some lessons, because a new submission or match may have made one obsolete."""
+    overrides = [
+        f"{student}, {override.exercise}: {override.points:g} pt"
+        for student in results.overrides.by_student
+        for lesson in sorted(lessons)
+        for override in results.overrides.select(student, lesson, results.editions)
+    ]
+    fix = "They apply whatever these students submit, until you run 'minilayup course override' with --withdraw."
+    yield from _list("Points that you have set", overrides, fix)
+
+
+def describe_grade(results: ClassResults, student: Student, lesson: str) -> Iterator[str]:
+    """Yield lines on a student's grade for a lesson, and on what remains to be done about it."""
+    title = f"{student}, {describe_lessons([lesson])}"
+    record = next((own for own in results.by_lesson.get(lesson, []) if own.identity == student.id), None)
+    if record is None or not (record.best or record.open_lessons):
+        yield f"{title}: no grade, so in no import file. If you have imported a grade, clear it on the platform."
+    elif record.open_lessons:
+        doubts = sorted({id for notebook in record.books if notebook.is_open for id in notebook.undecided})
+        yield f"{title}: open, so in no import file. Still in doubt: {', '.join(doubts)}"
+        yield from (f"  {remark}" for remark in record.remarks)
+        yield "  Set the points of what is in doubt, or settle the grade with 'minilayup course grade'."
+    else:
+        yield f"{title}: {record.points([lesson])} of {count_max_points(results.editions, only=lesson)} points"
+        if any(results.list_unimported([record])):
+            yield "  The platform's ID is unknown, so this grade is in no import file. Enter it by hand."
+        if CANVAS in results.imports and not record.files:
+            yield "  The feedback is not in the zip, for lack of a suitable file on Canvas. Paste it as a comment."
 
 
 def describe_open_items(download: Download, book: Gradebook, results: ClassResults) -> Iterator[str]:
@@ -84,7 +118,8 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
     fix = (
         "Pass the Canvas grade book or the assignment's Moodle worksheet as --roster, or return their results by hand."
     )
-    yield from _list("In no import file, because the platform's ID is unknown", results.list_unimported(), fix)
+    unimported = results.list_unimported(results.students)
+    yield from _list("In no import file, because the platform's ID is unknown", unimported, fix)
 
     owned = [record for record in results.submissions if record.identity]
     if CANVAS in results.imports:
@@ -110,7 +145,8 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
     yield from _list("Not graded because a file is too large or the grader failed", failed, fix)
     fix = (
         "The remarks above and in grades.xlsx name the causes. Remove them and rerun the command, "
-        "or accept the points as they stand with --confirm STUDENT or --confirm all."
+        "accept the points as they stand with --confirm STUDENT or --confirm all, or decide each exercise in doubt:\n"
+        f"  minilayup course override STUDENT EXERCISE --points N --reason TEXT --out {shlex.quote(str(book.folder))}"
     )
     open_grades = [f"{own.student} in {describe_lessons([lesson])}" for own in owned for lesson in own.open_lessons]
     yield from _list("Open, because the grader's conditions may have cost a point", sorted(open_grades), fix)

@@ -4,7 +4,7 @@ import csv
 import io
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from pathlib import Path
 
@@ -12,14 +12,14 @@ import xlsxwriter
 
 from ..lesson import LESSONS
 from ..writing import write_file
-from .records import StudentRecord, count_max_points, list_graded_exercises
+from .records import GradedNotebook, StudentRecord, count_max_points, get_points
 from .text import to_printable
 
 MAX_CELL_LENGTH = 32_767  # The spreadsheet format's limit, in characters.
 # In a locale whose delimiter is the semicolon, a spreadsheet starts a new cell after one. "-" alone is not a formula.
 FORMULA_START = re.compile(r"(^\s*|[;\t\n])(?=[=+@]|-.)", re.DOTALL)
 
-Cell = str | int
+Cell = str | float
 Rows = list[list[Cell]]
 
 
@@ -32,26 +32,45 @@ def tabulate_points(records: Iterable[StudentRecord], lessons: Mapping[str, int]
         best = record.best
         points = [best[lesson].points if lesson in best else missing for lesson in lessons]
         total = record.points(lessons) if best else missing
-        rows.append([record.name, record.number, total, max_points, *points, "; ".join(record.remarks)])
+        rows.append([record.name, record.number, total, max_points, *points, _join_remarks(record)])
     return rows
 
 
 def tabulate_exercises(records: Iterable[StudentRecord]) -> Rows:
     """Build a table of verdicts with one row per student and exercise."""
-    rows: Rows = [["student", "name", "exercise", "counts", "passed", "tried", "yours", "notes", "file", "hint"]]
+    rows: Rows = [
+        ["student", "name", "exercise", "counts", "passed", "tried", "yours", "notes", "file", "hint", "points"]
+    ]
     for record in records:
-        notes = "; ".join(record.remarks)
+        notes = _join_remarks(record)
         best = record.confirm().best
         for lesson, notebook in best.items():
-            graded = list_graded_exercises(lesson)
-            for id, verdict in notebook.verdicts.items():
-                passed: Cell = "" if lesson in record.open_lessons and not verdict.passed else int(verdict.passed)
-                flags = [int(id in graded), passed, int(verdict.tried)]
-                hint = "" if verdict.passed else verdict.hint
-                rows.append([record.student, record.name, id, *flags, verdict.yours, notes, notebook.file, hint])
+            for cells in _tabulate_verdicts(notebook, notes, is_open=lesson in record.open_lessons):
+                rows.append([record.student, record.name, *cells])
         if not best:
-            rows.append([record.student, record.name, "", 0, 0, 0, "", notes, "", ""])
+            rows.append([record.student, record.name, "", 0, 0, 0, "", notes, "", "", ""])
     return rows
+
+
+def _tabulate_verdicts(notebook: GradedNotebook, notes: str, is_open: bool) -> Iterator[list[Cell]]:
+    """Yield each row from the column "exercise" on. The tests of an overridden part share one row."""
+    graded = get_points(notebook.lesson)
+    for id, verdict in notebook.verdicts.items():
+        override = notebook.find_override(id)
+        if override is None:
+            is_known = verdict.passed or not is_open
+            flags: list[Cell] = [int(id in graded), int(verdict.passed) if is_known else "", int(verdict.tried)]
+            hint = "" if verdict.passed else verdict.hint
+            points = graded.get(id, 0) * verdict.passed if is_known else ""
+            yield [id, *flags, verdict.yours, notes, notebook.file, hint, points]
+        elif id == override.ids[0]:
+            flags = [1, int(override.is_full), int(verdict.tried)]
+            yours = verdict.yours if id == override.exercise else ""
+            yield [override.exercise, *flags, yours, notes, notebook.file, "", notebook.count_points(override.ids)]
+
+
+def _join_remarks(record: StudentRecord) -> str:
+    return "; ".join([*record.remarks, *map(str, record.overrides)])
 
 
 def tabulate_canvas(records: Iterable[StudentRecord], lesson: str, edition: int) -> Rows:
@@ -98,7 +117,7 @@ def write_spreadsheet(path: Path, sheets: dict[str, Rows]) -> None:
                 texts = {cell: to_printable(str(cell)[:MAX_CELL_LENGTH]) for cell in set(cells)}
                 sheet.set_column(column, column, min(60, 2 + max(map(len, texts.values()))))
                 for row, cell in enumerate(cells):
-                    if isinstance(cell, int):
+                    if not isinstance(cell, str):
                         sheet.write_number(row, column, cell)
                     elif cell:
                         sheet.write_string(row, column, texts[cell], bold if row == 0 else None)

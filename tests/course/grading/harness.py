@@ -98,6 +98,11 @@ class Course:
             options += ("--roster", self.put("class.csv", roster))
         return self.run("grade", self.folder / name, "--out", self.out, *options, exit_code=exit_code).output
 
+    def override(self, student, exercise, points=None, reason="I read it.", exit_code=0):
+        """Set a student's points, or withdraw them if ``points`` is None, and return the output."""
+        options = ["--withdraw"] if points is None else ["--points", points, "--reason", reason]
+        return self.run("override", student, exercise, *options, "--out", self.out, exit_code=exit_code).output
+
     def export(self, roster, lesson="04", name="handout"):
         """Export individual handouts, and return the parameters and metadata of each by folder name."""
         self.run("export", self.folder / name, lesson, "--roster", self.put("class.csv", roster), "--key", KEY)

@@ -204,8 +204,8 @@ def test_edited_grade_book_opens(course, edit):
 @pytest.mark.parametrize(
     ("file", "old", "new", "message"),
     [
-        ("book.jsonl", '"format": 3', '"format": 4', "Upgrade minilayup"),
-        ("students.json", '"format": 3', '"format": 4', "Upgrade minilayup"),
+        ("book.jsonl", '"format": 4', '"format": 5', "Upgrade minilayup"),
+        ("students.json", '"format": 4', '"format": 5', "Upgrade minilayup"),
         ("book.jsonl", '"books"', "books", "Line 1 of the grade book"),
         ("book.jsonl", '"lesson": "04"', '"lesson": "42"', "no lesson 42"),
         ("students.json", '"students"', "students", "is corrupt"),
