@@ -7,7 +7,7 @@ import typer
 from ._version import __version__
 from .commands.bench import bench
 from .commands.compare import compare, exchanges
-from .commands.course import export, grade, numbers, site
+from .commands.course import export, grade, numbers, override, site
 from .commands.gpu_doctor.command import doctor
 from .commands.lab import lab
 from .commands.race import race
@@ -47,5 +47,6 @@ course = typer.Typer(help="Export the lessons as handouts or a website, and grad
 course.command(epilog="Example: minilayup course export handout 04 05")(export)
 course.command(epilog="Example: minilayup course numbers --write numbers.json")(numbers)
 course.command(epilog="Example: minilayup course grade submissions --out grades")(grade)
+course.command(epilog="Example: minilayup course override 7001 04.2 --points 1 --reason 'It is right.'")(override)
 course.command(epilog="Example: minilayup course site site")(site)
 app.add_typer(course, name="course")
