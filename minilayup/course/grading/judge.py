@@ -5,8 +5,8 @@ The notebook runs from top to bottom in a new kernel, after the lesson's setup c
 that cell. An answer that has passed once keeps its point.
 
 The cells that train on the learner's hardware take time, so they are skipped at first. If an answer then lacks its
-point, the notebook runs again with them. If a name is still undefined, it runs once more with the lesson's original
-cells in front, because students often delete cells after running them.
+point or a name is undefined, the notebook runs again with them. If both are still the case, it runs once more with the
+lesson's original cells in front, because students often delete cells after running them.
 """
 
 import json
@@ -104,15 +104,19 @@ def judge(
     }
     shortened = [cell for cell in cells if cell.strip() not in hardware]
     judgment = runner.run(shortened)
-    if judgment.missing and len(shortened) < len(cells):
+    if len(shortened) < len(cells) and (judgment.missing or _has_undefined_name(judgment)):
         judgment = runner.run(cells)
 
-    errors = judgment.notes + [judgment.verdicts[id].yours for id in judgment.missing]
-    if judgment.missing and any("NameError" in error for error in errors):
+    if judgment.missing and _has_undefined_name(judgment):
         omitted = (INSTALL_ID, "stub", "check", "race-")
         restored = [text for id, text in original if id != "setup" and not id.startswith(omitted)]
         judgment = runner.run([*restored, *cells])
     return judgment
+
+
+def _has_undefined_name(judgment: Judgment) -> bool:
+    errors = judgment.notes + [judgment.verdicts[id].yours for id in judgment.missing]
+    return any("NameError" in error for error in errors)
 
 
 class _NotebookRunner:

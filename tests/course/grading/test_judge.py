@@ -172,7 +172,7 @@ def test_names_from_deleted_cells_are_restored():
 def test_name_from_a_cell_that_measures_the_hardware_costs_no_point(place, hardware):
     original = read_cells("04")
     answer = {
-        "cell": "hardware.gpus\nanswer_04_1 = 8",
+        "cell": "hardware.gpus\nanswer_04_1 = 8" if hardware == "skipped" else "answer_04_1 = hardware and 8",
         "answer": f"{read_solutions('04')}\nmine = answer_04_4\nanswer_04_4 = lambda *a, **k: runs and mine(*a, **k)",
     }[place]
     result = judge("04", [original["hardware"], answer] if hardware == "skipped" else [answer])
