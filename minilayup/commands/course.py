@@ -65,7 +65,7 @@ def export(
     key: Annotated[
         str,
         typer.Option(
-            help="Secret that seeds per-student exercise parameters. Default: the MINILAYUP_KEY environment variable."
+            help="Secret that seeds the exercise parameters of --roster. Default: the variable MINILAYUP_KEY."
         ),
     ] = "",
     otter: Annotated[
@@ -102,6 +102,8 @@ def export(
         else:
             paths = handout.export(folder, lessons, numbers=parameters, home=origin, start=start)
         typer.echo("\n".join(map(str, paths)))
+        if not roster and os.environ.get("MINILAYUP_KEY"):
+            typer.echo("\nThe whole class gets the same handout, because MINILAYUP_KEY applies only with --roster.")
 
         if (otter or numbers or roster) and lessons and not any(map(str.isdigit, lessons)):
             typer.echo("\nWarning: --otter, --numbers and --roster affect only lessons, and you exported none.")
@@ -250,7 +252,7 @@ def grade(
         _echo_lines(describe_matches(download, book, class_list))
         for number in download.changed_lessons:
             typer.echo(
-                f"Warning: --numbers changes the exercise parameters of lesson {number}. "
+                f"Warning: this run changes the exercise parameters of lesson {number}. "
                 "Grade each of its downloads with --again, or points from the earlier parameters remain."
             )
         _echo_lines(confirm_grades(book, download.resolutions, confirm or [], lessons or GRADABLE))

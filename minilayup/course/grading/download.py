@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from ...errors import ArgumentError
-from .class_parameters import settle_parameters
+from .class_parameters import MIN_AUTHORS, Work, is_keyed, settle_parameters
 from .contents import open_submission
 from .enrollment import Enrollment
 from .files import MAX_FILES, check_size, hash_files
@@ -27,8 +27,6 @@ from .roster_update import RosterUpdate, update_roster
 from .settings import Settings
 from .submissions import Submission, open_download
 from .text import to_printable
-
-MIN_MISMATCHES = 3  # Fewer notebooks with unexpected parameters may well be copies.
 
 
 @dataclass
@@ -114,11 +112,11 @@ def match_download(
         earlier = book.records | {record.key: record for record in adopted}
         matcher = Matcher(resolutions, earlier.values(), update.worksheet, may_shrink=settings.again and bool(lessons))
         matches = matcher.match(records)
-        if settings.key:
-            _check_handouts(matches, selected, settings.key, resolutions)
-        notebooks = [notebook for match, own in zip(matches, selected) if match.student for notebook in own]
+        works = [_list_works(match, own, settings.key, resolutions) for match, own in zip(matches, selected)]
         read_graded = partial(_preview_graded, book, is_known, excluded)
-        changed = settle_parameters(notebooks, settings, enrollment, read_graded)
+        changed = settle_parameters([work for own in works for work in own], settings, enrollment, read_graded)
+        keyed = [[work for work in own if is_keyed(work.notebook.lesson, settings, enrollment)] for own in works]
+        _check_handouts(matches, keyed, resolutions)
         for match in matches:
             _question_unlisted(match, resolutions)
             # It has nothing to grade, but gets feedback. Canvas would return that under another week's file name.
@@ -226,37 +224,43 @@ def _describe(submission: Submission, assignment: str, source: str) -> StudentRe
     )
 
 
-def _check_handouts(
-    matches: Sequence[Match], stated: Sequence[list[Notebook]], key: str, resolutions: Resolutions
-) -> None:
-    """Reject the matches for which the exercise parameters of the student's handout are unknown.
+def _list_works(match: Match, notebooks: Sequence[Notebook], key: str, resolutions: Resolutions) -> list[Work]:
+    """Return a submission's notebooks with their author, or none if it has no author."""
+    if match.student is None:
+        return []
+    seeds, legacy_seeds = resolutions.list_seeds(match.student)
+    # For an author on no roster, the label is the seed if the handouts came from the platform's roster.
+    seeds = seeds + legacy_seeds if seeds else [match.record.number or match.record.name]
+
+    def fits_key(notebook: Notebook) -> bool:
+        return bool(key) and any(notebook.parameters == derive_parameters(key, seed, notebook.lesson) for seed in seeds)
+
+    return [Work(notebook, match.student.id, fits_key(notebook)) for notebook in notebooks]
+
+
+def _check_handouts(matches: Sequence[Match], keyed: Sequence[list[Work]], resolutions: Resolutions) -> None:
+    """Reject the matches that have a notebook for which the key's exercise parameters are unknown.
 
     Raises:
         ArgumentError: If the key and the rosters explain the parameters of less than half of the notebooks.
     """
     is_explained = []
-    for match, own in zip(matches, stated):
+    for match, own in zip(matches, keyed):
         if match.student is None:
             continue
-        seeds, legacy_seeds = resolutions.list_seeds(match.student)
+        seeds, _ = resolutions.list_seeds(match.student)
         if seeds:
-            is_explained += [
-                any(each.parameters == derive_parameters(key, seed, each.lesson) for seed in seeds + legacy_seeds)
-                for each in own
-                if each.parameters is not None and derive_parameters(key, "", each.lesson)
-            ]
-        elif not resolutions.is_confirmed(match.student):
-            seed = match.record.number or match.record.name  # Correct if the handouts came from the platform's roster.
-            if any((each.parameters or {}) != derive_parameters(key, seed, each.lesson) for each in own):
-                reason = "the author is on no roster, so the parameters of the handout are unknown"
-                match.reject(reason, is_name_ambiguous=False)
+            is_explained += [work.fits_key for work in own if work.notebook.parameters is not None]
+        elif not resolutions.is_confirmed(match.student) and not all(work.fits_key for work in own):
+            reason = "the author is on no roster, so the parameters that the key gives the handout are unknown"
+            match.reject(reason, is_name_ambiguous=False)
 
     num_mismatches = is_explained.count(False)
-    if num_mismatches >= MIN_MISMATCHES and 2 * num_mismatches > len(is_explained):
+    if num_mismatches >= MIN_AUTHORS and 2 * num_mismatches > len(is_explained):
         raise ArgumentError(
             f"{num_mismatches} of {len(is_explained)} notebooks have other exercise parameters than the key gives "
-            "their authors. Pass the --key and, once, the --roster of the export. If the export had no key, omit --key "
-            "and unset MINILAYUP_KEY."
+            "their authors. Pass the --key and, once, the --roster of the export. If the export had no roster, pass "
+            "its --numbers, or the defaults from 'minilayup course numbers --write FILE', with --again."
         )
 
 

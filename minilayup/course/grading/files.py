@@ -25,6 +25,7 @@ MAX_NAME_BYTES = 240  # File systems allow 255, which leaves space for a suffix 
 
 SYSTEM_FILES = ("__MACOSX", ".DS_Store", "Thumbs.db", "desktop.ini", ".git", "__pycache__")
 VENV_FOLDERS = ("bin", "etc", "include", "lib", "lib64", "share", "Include", "Lib", "Scripts")
+ENCRYPTED_FLAG = 0x1
 UTF8_FLAG = 0x800  # Of a zip member whose name is declared to be UTF-8.
 ARCHIVE_ERRORS = (zipfile.BadZipFile, zlib.error, lzma.LZMAError, struct.error, EOFError, RuntimeError, ValueError)
 
@@ -97,6 +98,8 @@ def unpack(archive: Path, scratch: Path, used_bytes: int = 0, used_files: int = 
             members = zip_file.infolist()
             num_bytes = used_bytes + sum(member.file_size for member in members)
             check_size(num_bytes, used_files + len(members), is_download)
+            if any(member.flag_bits & ENCRYPTED_FLAG for member in members):
+                raise Unreadable("the archive is protected by a password")
             for index, member in enumerate(members):
                 _extract(zip_file, member, destination, index)
     except ARCHIVE_ERRORS as error:

@@ -16,8 +16,8 @@ from ..notebook import serialize, source
 from ..origin import Origin, to_origin
 from ..writing import explain_write_errors, write_file
 from .instructions import format_instructions
-from .notebook import SEED_VERSION, SEED_VERSION_KEY
-from .parameters import derive_parameters, pass_parameters, select_parameters
+from .notebook import KEY_CHECK_KEY, SEED_VERSION, SEED_VERSION_KEY
+from .parameters import derive_key_check, derive_parameters, pass_parameters, select_parameters
 from .project import PROJECT
 from .roster import Entry, make_folder_names
 from .text import read_text
@@ -87,7 +87,7 @@ def export_each(
             if lesson in LESSONS and (parameters := derive_parameters(key, student.seed, lesson)):
                 variant = repr(parameters)
                 if variant not in variants:
-                    variants[variant] = _prepare_notebook(lesson, parameters, included, home, is_individual=True)
+                    variants[variant] = _prepare_notebook(lesson, parameters, included, home, key=key)
                 files[f"{name}/{file.name}"] = variants[variant]
 
     write_new_files(folder, files)
@@ -130,17 +130,15 @@ def _list_notebooks(lessons: Sequence[str]) -> dict[str, Path]:
     return {lesson: paths[lesson] for lesson in chosen if lesson != PROJECT}
 
 
-def _prepare_notebook(
-    lesson: str, numbers: Numbers, included: dict[str, Path], origin: Origin, is_individual: bool = False
-) -> bytes:
-    """Return a lesson's notebook as students receive it."""
+def _prepare_notebook(lesson: str, numbers: Numbers, included: dict[str, Path], origin: Origin, key: str = "") -> bytes:
+    """Return a lesson's notebook as students receive it. With ``key``, it is marked as an individual handout."""
     file = included[lesson]
     document = json.loads(file.read_text("utf-8"))
     if lesson in LESSONS:
         _prepare_exercises(document, lesson, numbers, origin)
     make_standalone(document, file, origin, [path.name for path in included.values()])
-    if is_individual:
-        document["metadata"][SEED_VERSION_KEY] = SEED_VERSION
+    if key:
+        document["metadata"] |= {SEED_VERSION_KEY: SEED_VERSION, KEY_CHECK_KEY: derive_key_check(key)}
     return serialize(document)
 
 

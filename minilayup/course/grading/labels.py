@@ -24,7 +24,7 @@ MOODLE_NAME = re.compile(r"(?P<name>.*?)_(?P<id>\d{1,20})_assignsubmission_[a-z]
 # For a group assignment, Moodle writes the group's name and ID instead.
 GROUP_NAME = re.compile(r"(group|gruppe|groupe|grupo|gruppo|groep|team)\b", re.IGNORECASE)
 
-EXTENSIONS = re.compile(r"(\.ipynb)?\.\w{1,5}$", re.IGNORECASE)
+EXTENSIONS = re.compile(r"(\.ipynb|\.tar)?\.\w{1,5}$", re.IGNORECASE)
 COPY_PREFIX = re.compile(r"^(copy of|kopie von|copi[ae] d[ei]) ", re.IGNORECASE)  # Added by Colab.
 GENERIC_WORD = re.compile(
     r"(submissions?|downloads?|uploads?|received|attachments?|archive|abgaben?|late|e?mail|inbox|week|woche|lesson"

@@ -24,6 +24,7 @@ ANSWER_DEFINITION = re.compile(r"^(?:def |class )?answer_(\d+_\d+)\b(?! *= *\.\.
 OPEN_CALL = re.compile(r"^[^#\n]{0,200}?\b(course\.open\([^()]{1,2000}\))", re.MULTILINE)
 SEED_VERSION_KEY = "minilayup_seed_version"  # In the metadata of a handout with individual parameters.
 SEED_VERSION = 2
+KEY_CHECK_KEY = "minilayup_key_check"  # In the same metadata. See `derive_key_check`.
 
 
 class Unreadable(Exception):
@@ -45,6 +46,7 @@ class Notebook:
         notes: Warnings for the student.
         parameters: The exercise parameters that its setup cell states, or None if it has no setup cell.
         is_individual: Whether its handout was exported with `Entry.seed`. If not, it may use an earlier release's seed.
+        key_check: The checksum of the key that its handout was exported with, or "" if it records none.
         python_version: The major and minor version of the Python that ran it, or () if it records none.
         ids: The ID of each code cell.
         outputs: The saved outputs of each code cell.
@@ -57,6 +59,7 @@ class Notebook:
     notes: list[str]
     parameters: Numbers | None
     is_individual: bool
+    key_check: str
     python_version: tuple[int, ...]
     ids: list[str]
     outputs: list[object]
@@ -129,6 +132,7 @@ def read_notebook(file: Path, origin: str = "") -> Notebook:
         notes=notes,
         parameters=_find_parameters(lesson, code),
         is_individual=is_individual,
+        key_check=str(metadata.get(KEY_CHECK_KEY, "")),
         python_version=_find_python_version(metadata.get("language_info")),
         ids=ids,
         outputs=outputs,

@@ -110,6 +110,11 @@ def derive_legacy_seed(row: Mapping[str, str]) -> str:
     return number or pick("matrikelnummer", "sis user id") or name
 
 
+def derive_key_check(key: str) -> str:
+    """Return a checksum that tells a mistyped key from a handout's. It is too short to identify the key."""
+    return hmac.digest(key.encode(), b"key check", hashlib.sha256)[:2].hex()
+
+
 def derive_parameters(key: str, student: str, lesson: str) -> Numbers:
     """Derive one student's exercise parameters. They are deterministic, but unpredictable without the key.
 

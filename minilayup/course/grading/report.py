@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from ..writing import write_file
+from .contents import list_unopened
 from .feedback import format_feedback, wrap_feedback
 from .labels import CANVAS
 from .project import PROJECT
@@ -149,8 +150,11 @@ def _tabulate_files(results: ClassResults) -> Rows:
                 outcomes.setdefault(file, []).append(outcome)
 
         for file, graded in outcomes.items():
-            outcome = "; ".join(dict.fromkeys(graded)) or "no notebook to grade"
-            if record.status == "ignored" or (record.is_pending and not graded):
+            unopened = list_unopened(file, record.notes)
+            if any(note.startswith(f"{file} ") for note in unopened):  # The project's result is from other files.
+                graded = []
+            outcome = "; ".join(dict.fromkeys(graded + unopened)) or "no notebook to grade"
+            if record.status == "ignored" or (record.is_pending and not graded and not unopened):
                 outcome = record.status
             keys[record.source, file, name, number, outcome, "" if graded else record.assignment] = key
 

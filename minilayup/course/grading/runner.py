@@ -11,7 +11,7 @@ from ...experiments.parallel import iter_completed
 from ...host.limits import count_usable_cores, read_available_memory
 from ..lesson import LESSONS, Numbers
 from .checker import Checker
-from .class_parameters import list_disagreements
+from .class_parameters import is_keyed, list_disagreements, list_key_doubts
 from .conditions import find_condition
 from .confinement import check_confinement
 from .contents import open_submission, open_working_folder
@@ -264,7 +264,10 @@ class _Grader:
                     raise
                 file = to_printable(notebook.file.name)
                 origin = to_printable(notebook.origin)
-                disagreements = list_disagreements(notebook, judgment.notes, self.enrollment)
+                if is_keyed(notebook.lesson, self.settings, self.enrollment):
+                    disagreements = list_key_doubts(notebook, self.settings.key, numbers, judgment)
+                else:
+                    disagreements = list_disagreements(notebook, judgment.notes, self.enrollment)
                 notes = notebook.notes + judgment.notes + list_doubts(notebook, judgment) + disagreements
                 result = GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=origin)
                 in_doubt = [
@@ -280,7 +283,7 @@ class _Grader:
         """Return the exercise parameters to try, of which the best result counts."""
         if self.settings.numbers is not None:
             return [select_parameters(self.settings.numbers, notebook.lesson)]
-        if not self.settings.key:
+        if not is_keyed(notebook.lesson, self.settings, self.enrollment):
             return [self.enrollment.parameters.get(notebook.lesson, {})]
 
         def find(seeds: Sequence[str]) -> list[Numbers]:

@@ -6,11 +6,14 @@ import shutil
 import pytest
 
 from minilayup.course.grading.notebook import read_notebook
-from tests.course.grading.harness import CANVAS_ROSTER, make_notebook, solve
+from tests.course.grading.harness import CANVAS_ROSTER, KEY, Course, make_notebook, solve
 
 CHANGED = {"04.1": {"lr": 0.04}}
 OWN = solve(2, handout={"parameters": CHANGED, "metadata": {}})
 PUBLIC = make_notebook('lesson = course.open("04")', "answer_04_1 = [2, null]")
+NAMES = ["Anna Berg", "John Smith", "Wei Li", "Zoe Neu"]
+ROSTER = "\n".join(NAMES)
+KEY_DOUBT = "to which the key does not apply"
 
 
 @pytest.fixture
@@ -71,13 +74,141 @@ def test_numbers_is_remembered(course, numbers, notebook, points):
     assert course.points() == [("Berg, Anna", "2"), ("Smith, John", points)]
 
 
-def test_stray_key_changes_nothing(course):
+@pytest.mark.parametrize("options", [(), ("--again",)], ids=["later", "again"])
+def test_stray_key_changes_nothing(course, options):
     course.put("in/Anna Berg/a.ipynb", OWN)
     course.grade("in", roster=CANVAS_ROSTER)
     course.put("late/John Smith/a.ipynb", OWN)
-    assert "unset MINILAYUP_KEY" in course.grade("late", "--key", "of another lesson", exit_code=2)
-    course.grade("late")
+    course.grade("late", "--key", "of another lesson", *options)
     assert course.points() == [("Berg, Anna", "2"), ("Smith, John", "2")]
+
+
+def put_all(course, folder, notebooks):
+    """Submit the notebooks under the first of the `NAMES`."""
+    for name, notebook in zip(NAMES, notebooks):
+        course.put(f"{folder}/{name}/a.ipynb", notebook)
+
+
+def list_points(course, lesson="04"):
+    return [row[lesson] for row in course.read("points.csv")]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("roster", [ROSTER, None], ids=["roster", "no roster"])
+@pytest.mark.parametrize("notebook", [PUBLIC, OWN], ids=["defaults", "numbers"])
+def test_key_does_not_apply_to_a_lesson_whose_notebooks_agree(course, notebook, roster):
+    without_setup = solve(
+        1, handout={"parameters": CHANGED if notebook is OWN else None, "metadata": {}}, has_setup=False
+    )
+    put_all(course, "in", [notebook] * 3 + [without_setup])
+    course.grade("in", "--key", KEY, roster=roster)
+    assert list_points(course) == ["2", "2", "2", "1"]
+
+    course.put("late/Zoe Neu/a.ipynb", notebook)
+    course.grade("late", "--key", KEY)
+    assert list_points(course) == ["2"] * 4
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("roster", [ROSTER, None], ids=["roster", "no roster"])
+@pytest.mark.parametrize("notebook", [PUBLIC, OWN, solve(2)], ids=["defaults", "numbers", "no setup"])
+def test_key_gives_no_final_grade_to_few_notebooks_that_may_be_class_wide(course, notebook, roster):
+    put_all(course, "in", [notebook] * 2)
+    output = course.grade("in", "--key", KEY, roster=roster, exit_code=1)
+    assert (KEY_DOUBT if roster else "the parameters that the key gives the handout are unknown") in output
+    assert [points for _, points in course.points()[:2]] == ["", ""]
+
+    course.grade("in")
+    assert list_points(course)[:2] == ["2", "2"]
+
+
+def test_class_parameters_that_the_key_also_gives_a_student_stay_class_wide(course):
+    parameters = course.export(ROSTER)["Anna Berg"]["parameters"]
+    put_all(course, "in", [solve(2, handout={"parameters": parameters, "metadata": {}})] * 4)
+    course.grade("in", "--key", KEY, roster=ROSTER)
+    assert list_points(course) == ["2"] * 4
+
+
+@pytest.mark.parametrize("notebooks", [[PUBLIC] * 3 + [OWN], [PUBLIC]], ids=["one edited", "one author"])
+def test_key_is_rejected_if_many_notebooks_neither_fit_it_nor_show_the_class_parameters(course, notebooks):
+    put_all(course, "in", notebooks)
+    for copy in ("b", "c"):
+        course.put(f"in/Anna Berg/{copy}.ipynb", PUBLIC)
+    assert "pass its --numbers" in course.grade("in", "--key", KEY, roster=ROSTER, exit_code=2)
+    assert not list(course.out.iterdir())
+
+
+def test_download_may_mix_an_individual_and_a_class_wide_lesson(course):
+    put_all(course, "in", [PUBLIC] * 4)
+    for name, handout in course.export(ROSTER, "05").items():
+        course.put(f"in/{name}/b.ipynb", solve(1, "05", handout))
+    course.grade("in", "--key", KEY, roster=ROSTER)
+    assert (list_points(course), list_points(course, "05")) == (["2"] * 4, ["1"] * 4)
+
+
+@pytest.mark.parametrize("has_mark", [True, False], ids=["marked", "unmarked"])
+def test_class_wide_notebook_of_an_individual_lesson_is_left_to_the_instructor(course, has_mark):
+    handout = course.export(ROSTER)["Anna Berg"] | ({} if has_mark else {"metadata": {}})
+    put_all(course, "in", [solve(2, handout=handout), PUBLIC])
+    assert KEY_DOUBT in course.grade("in", "--key", KEY, roster=ROSTER, exit_code=1)
+    assert list_points(course)[:2] == ["2", ""]
+
+    course.put("exception/John Smith/a.ipynb", PUBLIC)
+    course.grade("exception", "--numbers", course.put("defaults.json", "{}"))
+    course.put("late/Wei Li/a.ipynb", PUBLIC)
+    course.grade("late", "--key", KEY, exit_code=1)
+    assert list_points(course)[:3] == ["2", "2", ""]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("has_mark", [True, False], ids=["marked", "unmarked"])
+@pytest.mark.parametrize("source", ["defaults", "John Smith"])
+def test_only_submitter_earns_no_final_point_with_replaced_parameters(course, source, has_mark):
+    handouts = course.export(ROSTER)
+    parameters = handouts[source]["parameters"] if source in handouts else None
+    cells = [f'course.open("04", numbers={parameters})', f"answer_04_1 = {json.dumps([2, parameters])}"]
+    put_all(course, "in", [make_notebook(*cells, metadata=handouts["Anna Berg"]["metadata"] if has_mark else {})])
+    course.grade("in", "--key", KEY, roster=ROSTER, exit_code=int(not has_mark))
+    assert course.points()[0] == ("Anna Berg", "0" if has_mark else "")
+    course.grade("in", "--key", KEY, "--confirm", "all")
+    assert course.points()[0] == ("Anna Berg", "0")
+
+
+@pytest.mark.parametrize("has_setup", [True, False])
+def test_mistyped_key_leaves_an_individual_handout_open(course, has_setup):
+    put_all(course, "in", [solve(2, handout=course.export(ROSTER)["Anna Berg"], has_setup=has_setup)])
+    assert "with another key" in course.grade("in", "--key", KEY.upper(), roster=ROSTER, exit_code=1)
+    course.grade("in", "--key", KEY)
+    assert course.points()[0] == ("Anna Berg", "2")
+
+
+def test_agreeing_notebooks_do_not_make_an_individual_lesson_class_wide(course):
+    course.put("in/Zoe Neu/a.ipynb", solve(2, handout=course.export(ROSTER)["Zoe Neu"]))
+    course.grade("in", "--key", KEY, roster=ROSTER)
+    put_all(course, "late", [PUBLIC] * 3)
+    course.grade("late", "--key", KEY, "--again", exit_code=2)
+
+
+def test_individual_handout_corrects_a_wrong_inference(course):
+    put_all(course, "early", [PUBLIC])
+    course.grade("early", roster=ROSTER)
+    course.put("in/Zoe Neu/a.ipynb", solve(2, handout=course.export(ROSTER)["Zoe Neu"]))
+    assert "changes the exercise parameters of lesson 04" in course.grade("in", "--key", KEY)
+    assert list_points(course)[-1] == "2"
+    assert KEY_DOUBT in course.grade("early", "--key", KEY, "--again", exit_code=1)
+
+
+@pytest.mark.grading
+def test_key_in_the_environment_gives_a_right_answer_no_final_zero(tmp_path, monkeypatch, forked_kernels):
+    course = Course(tmp_path)
+    setup = 'from minilayup import course\nlesson = course.open("00")'
+    put_all(course, "in", [make_notebook(setup, "answer_00_1 = 100 * 7.25 / 8")])
+    monkeypatch.setenv("MINILAYUP_KEY", KEY)
+    assert KEY_DOUBT in course.grade("in", "--lesson", "00", roster=ROSTER, exit_code=1)
+    assert course.points()[0] == ("Anna Berg", "")
+
+    course.grade("in", "--lesson", "00", "--numbers", course.put("defaults.json", "{}"))
+    assert course.points()[0] == ("Anna Berg", "1")
 
 
 def test_older_book_asks_for_the_numbers_that_it_did_not_remember(course, numbers):

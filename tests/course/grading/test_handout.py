@@ -308,6 +308,12 @@ def test_per_student_handouts_do_not_contain_key(tmp_path, monkeypatch):
     assert not any(KEY.encode() in content for content in written)
 
 
+def test_export_without_a_roster_says_that_the_key_does_not_apply(tmp_path, monkeypatch):
+    monkeypatch.setenv("MINILAYUP_KEY", KEY)
+    assert "MINILAYUP_KEY applies only with --roster" in run_command("export", tmp_path, "04").output
+    assert "numbers=" not in source(read_cells(tmp_path)["setup"])
+
+
 def test_otter_tests_are_written_outside_handout(tmp_path):
     result = run_command("export", tmp_path / "out", "04", "--otter")
     assert result.exit_code == 0

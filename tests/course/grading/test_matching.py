@@ -5,7 +5,7 @@ import unicodedata
 import pytest
 
 from minilayup.course.grading.parameters import derive_parameters
-from tests.course.grading.harness import CANVAS_ROSTER, KEY, judge_without_kernel, make_notebook, make_worksheet, solve
+from tests.course.grading.harness import CANVAS_ROSTER, KEY, judge_without_kernel, make_worksheet, solve
 
 NAMESAKES = "name,number\nAnna Berg,7001\nJohn Smith,7003\nJohn Smith,7004\n"
 ANNA = ("Anna Berg", "anna@example.org")
@@ -326,10 +326,6 @@ def test_key_that_fits_few_notebooks_is_rejected_before_grading(course):
         course.put(f"in/{folder}/a.ipynb", solve(2, handout=handout))
     assert "Pass the --key" in course.grade("in", "--key", "another secret", roster=roster, exit_code=2)
     assert list(course.out.iterdir()) == []
-
-    for file in course.folder.glob("in/*/a.ipynb"):
-        course.put(file, make_notebook('lesson = course.open("04")', "answer_04_1 = [2, null]"))
-    assert "omit --key" in course.grade("in", "--key", KEY, roster=roster, exit_code=2)
 
 
 def test_keyed_answers_count_for_names_with_particles_and_accents(course):

@@ -1,6 +1,7 @@
 """Tests of how the project's submissions are found, matched and reported. A stand-in replaces pytest."""
 
 import io
+import tarfile
 import tempfile
 import threading
 import zipfile
@@ -126,6 +127,55 @@ def test_package_without_an_author_is_left_to_the_instructor(course):
     course.put("in/mylayup/gossip.py", RIGHT)
     course.grade("in", *PROJECT, roster=ROSTER, exit_code=1)
     assert [points for _, points in course.points()] == ["12", "24", ""]
+
+
+def make_tar(members):
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w:gz") as archive:
+        for name, text in members.items():
+            member = tarfile.TarInfo(name)
+            member.size = len(text)
+            archive.addfile(member, io.BytesIO(text.encode()))
+    return content.getvalue()
+
+
+def mark_as_encrypted(archive):
+    """Set the flag of a zip's first member, which is all that a reader without the password sees."""
+    flags = archive.index(b"PK\x01\x02") + 8
+    return archive[:flags] + b"\x01" + archive[flags + 1 :]
+
+
+TAR = make_tar(WHOLE)
+UNOPENED = {  # The file's name, its content and the reason.
+    "tar": ("mylayup.tar.gz", TAR, "the grader opens only zip archives"),
+    "tar in zip": ("all.zip", make_zip({"mylayup.tgz": TAR}), "the grader opens only zip archives"),
+    "corrupt": ("all.zip", make_zip(WHOLE)[:-30], "File is not a zip file"),
+    "encrypted": ("all.zip", mark_as_encrypted(make_zip(WHOLE)), "the archive is protected by a password"),
+    "nested": ("all.zip", make_zip({"b.zip": make_zip({"c.zip": make_zip(WHOLE)})}), "archives are nested more than"),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("other", ["REPORT.md", "mylayup/sync.py"])
+@pytest.mark.parametrize("kind", UNOPENED)
+def test_unopened_archive_is_reported_to_the_student_and_the_instructor(course, kind, other):
+    name, content, reason = UNOPENED[kind]
+    course.put(f"in/Anna Berg/{name}", content)
+    course.put(f"in/Anna Berg/{other}", RIGHT)
+    output = course.grade("in", *PROJECT, exit_code=int(kind == "nested"))
+    feedback = (course.out / "feedback-project/Anna Berg/feedback.txt").read_text("utf-8")
+    outcome = next(row["outcome"] for row in course.read("files.csv") if row["file"] == f"Anna Berg/{name}")
+    for text in (output, feedback, outcome):
+        assert f"cannot be unpacked: {reason}" in text
+        assert "contains no" not in text
+    assert "graded for" not in outcome or kind in ("tar in zip", "nested")
+
+
+@pytest.mark.parametrize("name", ["{}.tar.gz", "{}/mylayup.tar.gz", "{}/mylayup.7z"])
+def test_authors_of_unopened_archives_are_told_apart(course, name):
+    course.put_zip("in", {f"project/{name.format(student)}": TAR for student in ("Anna Berg", "John Smith")})
+    course.grade("in", *PROJECT)
+    assert course.points() == [("Anna Berg", "0"), ("John Smith", "0")]
 
 
 def test_canvas_gets_points_and_feedback_beside_the_lessons(course):

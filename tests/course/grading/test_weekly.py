@@ -118,7 +118,7 @@ def test_withdrawn_result_leaves_the_lessons_files(course):
 
 
 def test_key_that_enforced_the_parameters_is_missed(course):
-    course.put("week1/berganna_101_9001_a.ipynb", 1)
+    course.put("week1/berganna_101_9001_a.ipynb", solve(1, handout=course.export(CANVAS_ROSTER)["Berg, Anna 101"]))
     course.put("week2/berganna_101_9002_a.ipynb", solve(1, "07"))
     course.put("late/Anna Berg/a.ipynb", solve(2, handout={"parameters": {"04.1": {"lr": 0.04}}, "metadata": {}}))
     course.grade("week1", "--key", KEY, roster=CANVAS_ROSTER)
@@ -126,7 +126,7 @@ def test_key_that_enforced_the_parameters_is_missed(course):
     assert "an earlier run enforced them" in course.grade("late", exit_code=2)
     course.put("late/Anna Berg/a.ipynb", 2)  # The public notebook, with the default parameters.
     assert "an earlier run enforced them" in course.grade("late", exit_code=2)
-    course.grade("late", "--key", KEY)
+    course.grade("late", "--key", KEY, exit_code=1)
     assert not any(KEY.encode() in file.read_bytes() for file in course.out.rglob("*.*") if file.is_file())
 
 
@@ -140,8 +140,8 @@ def test_individual_handouts_are_not_graded_without_their_key(course, option):
     assert not list(course.out.iterdir())
 
     assert anna["parameters"] != john["parameters"]
-    course.grade("in", "--key", KEY, roster=CANVAS_ROSTER)
-    assert course.canvas() == {"101": "2", "102": "0"}
+    course.grade("in", "--key", KEY, roster=CANVAS_ROSTER, exit_code=1)  # John's may be a class-wide handout.
+    assert course.canvas() == {"101": "2"}
 
 
 @pytest.mark.parametrize("rate", [0.04, 0.03])
