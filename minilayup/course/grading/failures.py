@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from numbers import Number
-from types import CodeType, EllipsisType, NoneType
+from types import CodeType, EllipsisType, ModuleType, NoneType
 from typing import Any
 lazy from unittest.mock import MagicMock
 
@@ -81,7 +81,7 @@ class FailureTracker:
         namespace = self._shell.user_ns
         names = find_names(code)
         needed = self._add_sources(names.reads)
-        before = {name: namespace.get(name, ...) for name in names.writes}
+        before = {name: namespace.get(name, ...) for name in names.writes | names.assigns}
         failures = self.list_failures(*names.reads)
         self._num_prompts = 0
 
@@ -102,8 +102,10 @@ class FailureTracker:
 
         unchanged = {name for name, value in before.items() if namespace.get(name, ...) is value}
         self._stale -= names.assigns | (names.writes - unchanged)
-        if is_skipped or error is not None:
-            self._stale |= {name for name in names.assigns & unchanged if before[name] is not ...}
+        has_failed = is_skipped or error is not None
+        if has_failed:  # A module is still useful without one of its settings.
+            kept = names.assigns & unchanged
+            self._stale |= {name for name in kept if not isinstance(before[name], (EllipsisType, ModuleType))}
 
         for name in names.writes:
             if name not in unchanged:
@@ -111,7 +113,7 @@ class FailureTracker:
                 self._sources[name] = set(needed) if name in needed else set()
                 self._assigned_by[name] = names.globals
             self._sources[name] |= names.reads
-        if failures:
+        if failures or has_failed:  # A stub leaves an empty mark, which explains why the name is undefined.
             for name in names.writes | self._find_changeable(names.reads, NO_INPUT in failures):
                 self._marks[name] = list(dict.fromkeys([*self._marks.get(name, []), *failures]))
         return False

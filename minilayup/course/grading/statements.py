@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 EVALUATORS = {"get_ipython", "eval", "exec"}  # They run code that is a string. Magic commands call the first.
 READS = ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS")
+PART_STORES = ("STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR")
 STATEMENT_START = re.compile(r"(?!(?:else|elif|except|finally)\b)[^\s#)\]}]")
 ASSIGNMENT = re.compile(r"^ *([^\W\d]\w*) *[-+*/]*=(?!=)", re.MULTILINE)
 
@@ -22,7 +23,7 @@ class Names(NamedTuple):
     Attributes:
         reads: Those that it may read.
         writes: Those that it may bind in any way.
-        assigns: Those of ``writes`` to which the statement itself gives a value, other than by an import.
+        assigns: Those to which the statement itself assigns a value, an item or an attribute, other than by an import.
         globals: Those of ``writes`` that its functions declare as ``global``.
     """
 
@@ -83,6 +84,7 @@ def find_names(code: CodeType) -> Names:
                 names.globals.add(name)
         texts += [constant for constant in block.co_consts if isinstance(constant, str)]
 
+    names.assigns.update(_find_containers(code))
     if names.reads & EVALUATORS:
         text = "\n".join(texts)
         words = re.findall(r"[^\W\d]\w*", text)
@@ -92,6 +94,13 @@ def find_names(code: CodeType) -> Names:
     # An answer can also be passed to check() without a variable.
     names.writes.update(f"answer_{text.replace('.', '_')}" for text in texts if re.fullmatch(r"\d\d\.\d", text))
     return names
+
+
+def _find_containers(code: CodeType) -> set[str]:
+    """Return the variables whose items or attributes a statement assigns, such as ``x`` in ``x.y[0] = 1``."""
+    starts = [(each, each.positions[::2]) for each in dis.get_instructions(code) if each.positions]  # Line and column.
+    targets = {start for each, start in starts if each.opname in PART_STORES}
+    return {each.argval for each, start in starts if each.opname in READS and start in targets}
 
 
 def _is_valid(lines: list[str]) -> bool:

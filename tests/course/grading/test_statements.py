@@ -140,6 +140,8 @@ def test_each_failed_statement_is_reported_as_it_was_written(run, failed):
         "n = n - offset\nm = n\nanswer_00_1 = m",
         "n = offset\nanswer_00_1 = get()",
         "n -= 1 +\nanswer_00_1 = n",
+        "x = [1]\nx[0] -= offset\nanswer_00_1 = x[0]",
+        "class x: y = {0: 1}\nx.y[0] = offset\nanswer_00_1 = x.y[0]",
         "%time n = offset\nanswer_00_1 = n",
         "n = offset\nwhile n:\n    answer_00_1 = n\n    break",
     ],
@@ -150,7 +152,16 @@ def test_rest_of_a_cell_does_not_use_a_value_that_should_have_been_replaced(run,
     assert run("answer_00_1 = n")[0] == 1  # As for a student whose cell has failed.
 
 
-@pytest.mark.parametrize("lines", ["from absent import n", "n = typo\nn = 1", "So n is one"])
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "from absent import n",
+        "n = typo\nn = 1",
+        "So n is one",
+        "x = {}\nx[n] = typo",
+        "import os\nos.x = typo\nn = 0\nn = len(os.sep)",
+    ],
+)
 def test_rest_of_a_cell_uses_any_other_value(run, lines):
     assert run("n = 1", f"{lines}\nanswer_00_1 = n")[0] == 1
 
@@ -161,11 +172,11 @@ def test_rest_of_a_cell_uses_any_other_value(run, lines):
         "n = ...\nanswer_00_1 = 2 * n",
         "answer_00_1 = 2 * ...",
         "def compute():\n    raise NotImplementedError\nanswer_00_1 = compute()",
-        "print(answer_00_1, scratch)",
+        "answer_00_1 = ...\nprint(answer_00_1, scratch)",
     ],
 )
 def test_unfinished_stub_depends_on_no_failure(run, failed, cell):
-    assert run("answer_00_1 = ...", cell) == (..., [])
+    assert run(cell, "print('00.1', answer_00_1)") in [(None, []), (..., [])]
     assert failed
 
 
