@@ -175,7 +175,7 @@ def site(
         pages = build(folder, notebooks, home=origin, begins=on_run if run else None)
     typer.echo(f"Wrote {len(pages)} pages. Open {pages[0]} in a browser.")
     if not origin.website:
-        typer.echo("Links to the manual and the source became plain text. To keep them, pass --home.")
+        typer.echo("Links to the manual and the source became file paths. To keep them, pass --home.")
     if not origin.location:
         typer.echo("To offer the notebooks for download, pass --home or --wheel, from which they install minilayup.")
 
