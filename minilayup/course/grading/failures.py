@@ -2,8 +2,7 @@
 
 A top-level statement that fails is skipped, whatever its error, and its cell continues. The variables that it may have
 changed are marked with the failure, and so is whatever is computed from them. The marks tell the grader which answers
-may depend on a failure. If the statement should have replaced a variable's value, the rest of its cell must not compute
-with the old one, so the statements that read that variable are skipped too.
+may depend on a failure.
 
 ``input()`` returns empty text, which is marked in the same way.
 """
@@ -14,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from numbers import Number
-from types import CodeType, EllipsisType, ModuleType, NoneType
+from types import CodeType, EllipsisType, NoneType
 from typing import Any
 lazy from unittest.mock import MagicMock
 
@@ -43,7 +42,6 @@ class FailureTracker:
         self._sources: defaultdict[str, set[str]] = defaultdict(set)  # For each variable, those that it came from.
         self._assigned_by: dict[str, set[str]] = {}  # For each function or class, the globals that a call may assign.
         self._marks: dict[str, list[str]] = {}  # For each variable, the failures that may have affected it.
-        self._stale: set[str] = set()  # The variables whose values the current cell has failed to replace.
         self._cell = ""
         self._num_prompts = 0
         shell.input_transformers_post.append(defer_syntax_errors)
@@ -67,7 +65,6 @@ class FailureTracker:
 
     def _on_cell_started(self, info: Any) -> None:
         self._cell = info.raw_cell
-        self._stale.clear()
 
     def _on_prompt(self, prompt: object = "", stream: object = None) -> str:
         self._marks["input"] = [NO_INPUT]  # This covers the functions that call it.
@@ -81,12 +78,11 @@ class FailureTracker:
         namespace = self._shell.user_ns
         names = find_names(code)
         needed = self._add_sources(names.reads)
-        before = {name: namespace.get(name, ...) for name in names.writes | names.assigns}
+        before = {name: namespace.get(name, ...) for name in names.writes}
         failures = self.list_failures(*names.reads)
         self._num_prompts = 0
 
-        is_skipped = self._reads_stale_value(names)
-        error = None if is_skipped else await self._evaluate(code, async_)
+        error = await self._evaluate(code, async_)
         if self._num_prompts:
             failures.append(NO_INPUT)
         if error is not None:
@@ -100,20 +96,13 @@ class FailureTracker:
             with _imitate_colab():  # The import may be inside a function, a module or a cell magic.
                 error = await self._evaluate(code, async_)
 
-        unchanged = {name for name, value in before.items() if namespace.get(name, ...) is value}
-        self._stale -= names.assigns | (names.writes - unchanged)
-        has_failed = is_skipped or error is not None
-        if has_failed:  # A module is still useful without one of its settings.
-            kept = names.assigns & unchanged
-            self._stale |= {name for name in kept if not isinstance(before[name], (EllipsisType, ModuleType))}
-
         for name in names.writes:
-            if name not in unchanged:
+            if namespace.get(name, ...) is not before[name]:
                 self._marks.pop(name, None)
                 self._sources[name] = set(needed) if name in needed else set()
                 self._assigned_by[name] = names.globals
             self._sources[name] |= names.reads
-        if failures or has_failed:  # A stub leaves an empty mark, which explains why the name is undefined.
+        if failures or error is not None:  # A stub leaves an empty mark, which explains why the name is undefined.
             for name in names.writes | self._find_changeable(names.reads, NO_INPUT in failures):
                 self._marks[name] = list(dict.fromkeys([*self._marks.get(name, []), *failures]))
         return False
@@ -127,11 +116,6 @@ class FailureTracker:
         except (Exception, SystemExit, _EndlessPrompts) as error:
             return error
         return None
-
-    def _reads_stale_value(self, names: Names) -> bool:
-        """Return whether a statement or a function that it calls reads a value that should have been replaced."""
-        functions = self._add_sources(names.reads, lambda name: callable(self._shell.user_ns.get(name)))
-        return not self._stale.isdisjoint(names.reads.union(*(self._sources[name] for name in functions)))
 
     def _is_unfinished(self, code: CodeType, names: Names, error: BaseException) -> bool:
         """Return whether a statement has failed on a stub that the student has yet to fill in."""

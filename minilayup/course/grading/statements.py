@@ -6,15 +6,12 @@ import dis
 import inspect
 import re
 from collections.abc import Iterator
-from itertools import pairwise
 from types import CodeType
 from typing import NamedTuple
 
 EVALUATORS = {"get_ipython", "eval", "exec"}  # They run code that is a string. Magic commands call the first.
 READS = ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS")
-PART_STORES = ("STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR")
 STATEMENT_START = re.compile(r"(?!(?:else|elif|except|finally)\b)[^\s#)\]}]")
-ASSIGNMENT = re.compile(r"^ *([^\W\d]\w*) *[-+*/]*=(?!=)", re.MULTILINE)
 
 
 class Names(NamedTuple):
@@ -23,13 +20,11 @@ class Names(NamedTuple):
     Attributes:
         reads: Those that it may read.
         writes: Those that it may bind in any way.
-        assigns: Those to which the statement itself assigns a value, an item or an attribute, other than by an import.
         globals: Those of ``writes`` that its functions declare as ``global``.
     """
 
     reads: set[str]
     writes: set[str]
-    assigns: set[str]
     globals: set[str]
 
 
@@ -68,39 +63,27 @@ def quote_statement(code: CodeType, cell: str) -> str:
 
 def find_names(code: CodeType) -> Names:
     """Return the global variables of a compiled statement."""
-    names = Names(set(), set(), set(), set())
+    names = Names(set(), set(), set())
     texts: list[str] = []
     for block in _iter_blocks(code):
-        for previous, instruction in pairwise(dis.get_instructions(block)):  # The first one only starts the block.
+        for instruction in dis.get_instructions(block):
             name = instruction.argval
             if instruction.opname in READS and name not in names.writes:
                 names.reads.add(name)
             elif instruction.opname in ("STORE_NAME", "STORE_GLOBAL") and block is code:
                 names.writes.add(name)
-                if not previous.opname.startswith("IMPORT_"):
-                    names.assigns.add(name)
             elif instruction.opname == "STORE_GLOBAL":
                 names.writes.add(name)
                 names.globals.add(name)
         texts += [constant for constant in block.co_consts if isinstance(constant, str)]
 
-    names.assigns.update(_find_containers(code))
     if names.reads & EVALUATORS:
-        text = "\n".join(texts)
-        words = re.findall(r"[^\W\d]\w*", text)
+        words = re.findall(r"[^\W\d]\w*", " ".join(texts))
         names.reads.update(words)
         names.writes.update(words)
-        names.assigns.update(ASSIGNMENT.findall(text))
     # An answer can also be passed to check() without a variable.
     names.writes.update(f"answer_{text.replace('.', '_')}" for text in texts if re.fullmatch(r"\d\d\.\d", text))
     return names
-
-
-def _find_containers(code: CodeType) -> set[str]:
-    """Return the variables whose items or attributes a statement assigns, such as ``x`` in ``x.y[0] = 1``."""
-    starts = [(each, each.positions[::2]) for each in dis.get_instructions(code) if each.positions]  # Line and column.
-    targets = {start for each, start in starts if each.opname in PART_STORES}
-    return {each.argval for each, start in starts if each.opname in READS and start in targets}
 
 
 def _is_valid(lines: list[str]) -> bool:

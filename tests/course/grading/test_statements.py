@@ -135,35 +135,11 @@ def test_each_failed_statement_is_reported_as_it_was_written(run, failed):
 
 @pytest.mark.parametrize(
     "lines",
-    [
-        "n = n - offset\nanswer_00_1 = n",
-        "n = n - offset\nm = n\nanswer_00_1 = m",
-        "n = offset\nanswer_00_1 = get()",
-        "n -= 1 +\nanswer_00_1 = n",
-        "x = [1]\nx[0] -= offset\nanswer_00_1 = x[0]",
-        "class x: y = {0: 1}\nx.y[0] = offset\nanswer_00_1 = x.y[0]",
-        "%time n = offset\nanswer_00_1 = n",
-        "n = offset\nwhile n:\n    answer_00_1 = n\n    break",
-    ],
+    ["n = n.cuda()", "n -= 1 +", "%time n = offset", "from absent import n", "x = [n]\nx[0] -= offset\nn = x[0]"],
 )
-def test_rest_of_a_cell_does_not_use_a_value_that_should_have_been_replaced(run, lines):
-    answer, failures = run("n = m = 1\ndef get():\n    return n", lines)
-    assert (answer, len(failures)) == (None, 1)
-    assert run("answer_00_1 = n")[0] == 1  # As for a student whose cell has failed.
-
-
-@pytest.mark.parametrize(
-    "lines",
-    [
-        "from absent import n",
-        "n = typo\nn = 1",
-        "So n is one",
-        "x = {}\nx[n] = typo",
-        "import os\nos.x = typo\nn = 0\nn = len(os.sep)",
-    ],
-)
-def test_rest_of_a_cell_uses_any_other_value(run, lines):
-    assert run("n = 1", f"{lines}\nanswer_00_1 = n")[0] == 1
+def test_failed_assignment_leaves_the_earlier_value_and_marks_it(run, lines):
+    answer, failures = run("n = 1", f"{lines}\nanswer_00_1 = n")
+    assert (answer, len(failures)) == (1, 1)
 
 
 @pytest.mark.parametrize(
