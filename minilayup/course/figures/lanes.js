@@ -98,7 +98,8 @@ export default {
     { name: "jitter", label: "Jitter", low: 0, high: 0.5, step: 0.1, value: 0.3 },
     { name: "factor", label: "Worker 0 slowdown", low: 1, high: 6, step: 1, value: 1, unit: "×" },
     { name: "stumble", label: "Stall at 12 s", value: "0",
-      options: { 0: "none", ...Object.fromEntries(range(8).map((k) => [k + 1, `worker ${k}`])) } },
+      options: { 0: "none", ...Object.fromEntries(range(8).map((k) => [k + 1, `worker ${k}`])) },
+      isOffered: (value, { workers }) => Number(value) <= workers },
   ],
   bet: {
     question: "Eight workers are equally fast on average, but the time per batch varies at random, mostly between 2 and 4 s. "
@@ -112,7 +113,6 @@ export default {
     caption: ["For comparison: one 2× straggler among six workers.",
       "The timeline shows the other five waiting for worker 0 after every batch."],
   },
-  limit: ({ stumble, workers }) => ({ stumble: String(Math.min(stumble, workers)) }), // Only a worker that exists.
   start,
   advance,
   ends: SECONDS,

@@ -10,6 +10,8 @@
 //   formerly   {OldName: {oldControl: control}}, to accept State lines of earlier figures. Use [control, convert] to
 //              convert a value. `convert` returns undefined to drop it.
 //   controls   An array of {name, label, value, low, high, step, unit} or {name, label, value, options: {value: text}}.
+//              A menu whose options depend on other controls adds `isOffered(value, settings)`. It returns to its initial
+//              value when the chosen option is no longer offered.
 //   drawn      Optional. Settings that are entered in the plot, as an array of {name, pattern, rule}. Each is a string
 //              that starts empty and must match `pattern`, which `rule` puts into words.
 //   bet        The prediction: the fields of a control, plus `question`, `at` (the settings it is about), `runs` (model
@@ -33,11 +35,11 @@
 //   advance(model, seconds)        Simulate event by event, so that the result does not depend on the step size.
 //   draw(model, view)              Return the plot's SVG elements as a string.
 //   say(model, view)               Describe the plot in a sentence, without revealing the answer at time 0.
-//   limit(settings)                Optional. Return new values for the settings that the other settings rule out.
 //   touch(model, pointer, view)    Optional. Handle a gesture {x, y, on, phase}. `phase` is "move" during a drag, and
 //                                  "drop" or "tap" on release. `on` is the data-on attribute of the pressed element.
 //                                  Return {settings} or {bet} to change those, or true if the model changed.
-//   key(model, key, view)          Optional. Handle an `event.key`. Return the same as `touch`, or false to ignore it.
+//   key(model, key, view)          Optional. Handle an `event.key`, wherever in the figure the focus is. Return the same
+//                                  as `touch`, or false to leave the key to the focused control.
 
 export const BLUE = "#0072B2";
 export const ORANGE = "#D55E00";
@@ -86,10 +88,14 @@ export const settingsOf = (figure) => Object.fromEntries(figure.controls.map((co
 /** Return the initial settings, which are those that the prediction is about. */
 export const openingOf = (figure) => ({ ...settingsOf(figure), ...figure.bet?.at });
 
+/** Return the values that a menu offers with these settings. */
+export const offeredBy = ({ options, isOffered }, settings) =>
+  Object.keys(options).filter((value) => isOffered?.(value, settings) ?? true);
+
 /** Format a control's value as its option label, or as a number with its unit. */
 export function worded(control, value) {
   if (control.options) return control.options[value];
-  const digits = Math.max(0, -Math.floor(Math.log10(control.step) + 1e-9));
+  const digits = Math.max(...[control.low, control.step].map((number) => String(number).split(".")[1]?.length ?? 0));
   return `${Number(value).toFixed(digits)}${/^[%×]?$/.test(control.unit ?? "") ? "" : " "}${control.unit ?? ""}`;
 }
 
@@ -121,6 +127,10 @@ export function read(figure, words) {
     if (control && meant !== undefined) settings[control.name] = allowed(control, meant, isFormer);
     else if (!isFormer)
       throw new Error(`Unknown control “${given}”. Use one of: ${controls.map((control) => control.name).join(", ")}.`);
+  }
+  for (const control of figure.controls.filter(({ isOffered }) => isOffered)) {
+    const offered = offeredBy(control, settings).map((value) => [value, control.options[value]]);
+    allowed({ name: control.name, options: Object.fromEntries(offered) }, settings[control.name]);
   }
   return { settings, bet };
 }

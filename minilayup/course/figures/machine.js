@@ -226,7 +226,7 @@ export default createFigure({
   start: { passes: "divided", forward: 2, backward: 4, update: "layer", beta: 2, rate: 0.4 },
   pair: (settings) => [true, false].map((first) => configure(settings, first === (settings.passes === "both"))),
   names: ({ passes, forward, backward, update }) => {
-    const decoupled = `${update === "layer" ? "PD-ASGD" : "D-ASGD"}, F:B = ${forward}:${backward}`;
+    const decoupled = `${update === "layer" ? "PD-ASGD" : "D-ASGD (whole-model)"}, F:B = ${forward}:${backward}`;
     const names = [decoupled, `${update === "layer" ? "Layer-wise " : ""}Hogwild!, ${forward + backward} threads`];
     return passes === "both" ? names.reverse() : names;
   },

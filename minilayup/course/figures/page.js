@@ -1,6 +1,7 @@
 // The DOM side of a browser figure: controls, plot, description, playback and events. living.js defines the interface.
 
-import { BLUE, GREY, ORANGE, escape, line, openingOf, read, titled, worded } from "./living.js";
+import { keepWorkOnAdvance, reuseFigure } from "./advance.js";
+import { BLUE, GREY, ORANGE, escape, line, offeredBy, openingOf, read, titled, worded } from "./living.js";
 import { openMeaning } from "./meaning.js";
 import { holdSliders, watchGestures } from "./pointer.js";
 import { isShortcut, shareKeys } from "./shortcuts.js";
@@ -11,9 +12,9 @@ const STYLE = `
 .minilayup-living { max-width: 820px; font: 14px/1.45 system-ui, sans-serif;
   color: var(--jp-content-font-color1, var(--vscode-editor-foreground, CanvasText)); }
 .minilayup-living form { display: flex; flex-wrap: wrap; gap: 4px 22px; align-items: center; margin: 4px 0; }
-.minilayup-living .top { display: grid; grid-template-columns: minmax(0, 1fr); }
-.minilayup-living .top > * { grid-area: 1 / 1; align-content: start; } /* Stacked to avoid layout shifts. */
-.minilayup-living .top form[hidden] { display: flex; visibility: hidden; }
+.minilayup-living :is(.top, .question) { display: grid; grid-template-columns: minmax(0, 1fr); }
+.minilayup-living :is(.top, .question) > * { grid-area: 1 / 1; align-content: start; } /* Stacked to avoid layout shifts. */
+.minilayup-living :is(.top form, .question span)[hidden] { display: flex; visibility: hidden; }
 .minilayup-living .top label[hidden] { display: inline-flex; visibility: hidden; }
 .minilayup-living :is(label, select) { max-width: 100%; }
 .minilayup-living label { display: inline-flex; flex-wrap: wrap; gap: 2px 8px; align-items: center; }
@@ -35,13 +36,24 @@ const STYLE = `
 .minilayup-living .state { flex: 1 1 16em; } .minilayup-living summary { cursor: pointer; }
 .minilayup-living .state input { width: 100%; box-sizing: border-box; }`;
 
-function field(control) {
-  const { name, label, options, low, high, step, value } = control;
-  const choices = Object.entries(options ?? {}).map(([key, words]) => `<option value="${key}">${escape(words)}</option>`);
+function field({ name, label, options, low, high, step }) {
   const input = options
-    ? `<select name="${name}">${choices.join("")}</select>`
-    : `<input type="range" name="${name}" min="${low}" max="${high}" step="${step}" value="${value}">`;
-  return `<label>${escape(label)} ${input}${options ? "" : "<output></output>"}</label>`;
+    ? `<select name="${name}"></select>`
+    : `<input type="range" name="${name}" min="${low}" max="${high}" step="${step}"><output></output>`;
+  return `<label>${escape(label)} ${input}</label>`;
+}
+
+/** Make the menu or slider `input` show a value of its control. */
+function showValue(input, control, value, settings) {
+  if (control.options) {
+    const offered = offeredBy(control, settings);
+    if (String(offered) !== String([...input.options].map((option) => option.value)))
+      input.replaceChildren(...offered.map((choice) => new Option(control.options[choice], choice)));
+  } else {
+    input.nextElementSibling.value = worded(control, value);
+    input.setAttribute("aria-valuetext", worded(control, value));
+  }
+  input.value = value;
 }
 
 /**
@@ -51,6 +63,7 @@ function field(control) {
  * data: Input for the figure's model.
  */
 export function show(figure, root, { state = "", data = null } = {}) {
+  if (reuseFigure(root, JSON.stringify([figure.name, state, data]))) return;
   const view = { settings: openingOf(figure), data,
     guess: figure.bet?.value ?? null, bet: null, told: !figure.bet, outcome: null, narrow: false };
   const calm = matchMedia("(prefers-reduced-motion: reduce)");
@@ -59,7 +72,9 @@ export function show(figure, root, { state = "", data = null } = {}) {
   root.classList.add("minilayup-living");
   Object.assign(root, { tabIndex: -1, role: "group", ariaLabel: figure.title });
   root.innerHTML = `<style>${STYLE}</style><b>${escape(figure.title)}</b>
-    <p class="question"></p><div class="top"><form class="bet">${figure.bet ? field({ name: "bet", ...figure.bet }) : ""}
+    <p class="question"><span class="posed">${escape(figure.bet?.question ?? "")}</span>
+      <span class="departed">The question was about other settings. Press Reset to return to them.</span></p>
+    <div class="top"><form class="bet">${figure.bet ? field({ name: "bet", ...figure.bet }) : ""}
       <button class="main" type="submit">Submit prediction</button></form>
     <form class="controls"><button class="main play" type="button"></button>
       ${figure.controls.map((control) => field(control)).join("")}</form></div>
@@ -71,10 +86,10 @@ export function show(figure, root, { state = "", data = null } = {}) {
   // After Back or a reload, the browser would fill in the earlier values, without telling the figure.
   for (const form of root.querySelectorAll("form")) form.autocomplete = "off";
   shareKeys();
+  keepWorkOnAdvance();
   holdSliders(root);
   const find = (what) => root.querySelector(what);
   const [asked, controls, svg, words, stated, play] = [".bet", ".controls", "svg", ".words", ".state input", ".play"].map(find);
-  if (figure.bet) find(".question").textContent = figure.bet.question;
 
   const getSize = () => (view.narrow ? figure.narrowSize : figure.size);
   const draw = () => {
@@ -83,9 +98,9 @@ export function show(figure, root, { state = "", data = null } = {}) {
     svg.setAttribute("viewBox", `0 0 ${getSize().join(" ")}`);
     svg.innerHTML = figure.draw(model, view);
   };
+  const isAskedCase = () => Object.entries(figure.bet?.at ?? {}).every(([name, value]) => view.settings[name] === value);
   const say = (more = "") => {
-    const asked = Object.entries(figure.bet?.at ?? {}).every(([name, value]) => view.settings[name] === value);
-    const told = view.bet === null || !view.told || !asked ? "" :
+    const told = view.bet === null || !view.told || !isAskedCase() ? "" :
       ` You predicted ${worded(figure.bet, view.bet)}; the answer is ${worded(figure.bet, view.outcome)}.`;
     words.textContent = more || figure.say(model, view) + told;
     svg.setAttribute("aria-label", titled(figure, words.textContent));
@@ -93,17 +108,14 @@ export function show(figure, root, { state = "", data = null } = {}) {
   const follow = () => { // Update the controls and the State line from the settings.
     asked.hidden = view.bet !== null || view.told;
     controls.hidden = !asked.hidden;
+    find(".posed").hidden = !isAskedCase();
+    find(".departed").hidden = isAskedCase();
     for (const control of figure.controls) {
       const input = controls.elements[control.name];
       input.closest("label").hidden = !view.told;
-      input.value = view.settings[control.name];
-      if (!control.options) {
-        input.nextElementSibling.value = worded(control, view.settings[control.name]);
-        input.setAttribute("aria-valuetext", worded(control, view.settings[control.name]));
-      }
+      showValue(input, control, view.settings[control.name], view.settings);
     }
-    const guess = figure.bet && !figure.bet.options && asked.elements.bet;
-    if (guess) guess.nextElementSibling.value = worded(figure.bet, guess.value);
+    if (view.guess !== null) showValue(asked.elements.bet, figure.bet, view.guess, view.settings);
     play.textContent = playing ? "Pause" : over() ? "Replay" : "Play";
     stated.value = line(figure, view.settings, view.bet);
   };
@@ -154,7 +166,8 @@ export function show(figure, root, { state = "", data = null } = {}) {
   };
   const change = (settings, run = false) => { // Restart with new settings, and keep playing if already playing.
     view.settings = { ...view.settings, ...settings };
-    Object.assign(view.settings, figure.limit?.(view.settings));
+    for (const { name, value, isOffered } of figure.controls)
+      if (isOffered && !isOffered(view.settings[name], view.settings)) view.settings[name] = value;
     begin();
     if (run) return go();
     if (figure.ends !== undefined && !playing) figure.advance(model, figure.ends);
@@ -211,6 +224,7 @@ export function show(figure, root, { state = "", data = null } = {}) {
     try {
       restore(stated.value);
     } catch (error) {
+      follow(); // Show the line that is still in use.
       say(error.message);
     }
   };
@@ -241,9 +255,12 @@ export function show(figure, root, { state = "", data = null } = {}) {
     board.tabIndex = 0; // Focus the wrapper so that the SVG remains an image with an accessible name.
     board.setAttribute("role", "application"); // Makes screen readers pass key presses through.
     board.setAttribute("aria-label", figure.title);
-    board.addEventListener("keydown", (event) => {
-      const found = !isShortcut(event) && figure.key(model, event.key, view);
-      if (found) event.preventDefault();
+    root.addEventListener("keydown", (event) => {
+      const isForControl = event.target === stated || (event.key === " " && event.target !== board);
+      const found = !isShortcut(event) && !isForControl && figure.key(model, event.key, view);
+      if (!found) return;
+      event.preventDefault(); // A menu would choose the option with this initial.
+      event.stopPropagation(); // JupyterLab would execute a command.
       respond(found, true);
     });
   }

@@ -1,10 +1,11 @@
 """Sliders that train a real network, and a live plot of its loss."""
 
 import html
+import math
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
 lazy import ipywidgets as w
 
@@ -20,14 +21,15 @@ from . import jupyter
 from .saved import SavedDisplay, take_snapshot
 
 RATES = (0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2, 0.3, 0.5)
-MAX_LOSS = 3.0  # Guessing among ten classes has a loss of 2.3.
+MAX_LOSS = 3.0  # Guessing among ten classes has a loss of 2.3. Larger losses are drawn at this height.
 
 
 class TrainingLab:
     """A button that trains `small_task` on the virtual clock with the settings of the controls beside it.
 
-    Displaying it makes the first run. The plot keeps the last five runs, and the notebook saves it as an image. If
-    the threads have different roles, as in PD-ASGD, a timeline of the last run shows which of them are idle.
+    Displaying it makes the first run. The plot keeps the last five runs, and the notebook saves it as an image. A
+    cross ends the curve of a run that diverged. If the threads have different roles, as in PD-ASGD, a timeline of the
+    last run shows which of them are idle.
 
     Args:
         create_method: Function that takes the controls' values as keyword arguments and returns a method.
@@ -45,6 +47,7 @@ class TrainingLab:
         self.runs: list[tuple[str, list[Point]]] = []
         self._create_method = create_method
         self._samples = samples
+        self._diverged: set[int] = set()  # Indices into `runs`.
         self._plot = w.HTML()
         self._timeline = w.HTML()
         self._canvas = Canvas()
@@ -65,10 +68,14 @@ class TrainingLab:
         method = self._create_method(**settings)
         self.runs.append((f"{label} (stopped)", points))  # Until it completes.
         options: dict[str, Any] = {"samples": self._samples, "batch_size": 32, "evaluate_every": 640, "progress": False}
-        outcome = "diverged"
         self._timeline.value = ""
-        with suppress(Diverged), expect_divergence():  # The outcome and the plot report it.
-            result = train(small_task(), method, lr=lr, engine="virtual", on_evaluation=on_evaluation, **options)
+        try:
+            with expect_divergence():
+                result = train(small_task(), method, lr=lr, engine="virtual", on_evaluation=on_evaluation, **options)
+        except Diverged:
+            outcome = "diverged"
+            self._diverged.add(len(self.runs) - 1)
+        else:
             outcome = (
                 f"accuracy {result.score:.0%} after {result.seconds:.0f} s, mean τ {result.trace.mean_staleness():.1f}"
             )
@@ -82,12 +89,12 @@ class TrainingLab:
         with plotting.use_style():
             self._canvas = Canvas(figsize=(7.2, 3.8))
             panels = self._canvas.subplots(1, 2, sharey=True, gridspec_kw={"bottom": 0.42, "top": 0.97, "left": 0.08})
-            for k, (label, points) in list(enumerate(self.runs))[-len(plotting.STYLES) :]:
-                losses = [point.loss for point in points]
-                for axes, name in zip(panels, ("samples", "seconds")):
-                    xs = [getattr(point, name) for point in points]
-                    plotting.draw_curve(axes, k, xs, losses, markersize=3, label=label)
-            panels[0].set(xlabel="Samples", ylabel="Training loss", xlim=(0, self._samples), ylim=(0, MAX_LOSS))
+            started = [k for k, (_, points) in enumerate(self.runs) if points]
+            for k in started[-len(plotting.STYLES) :]:
+                for axes, unit in zip(panels, ("samples", "seconds")):
+                    self._draw_run(axes, k, unit)
+            panels[0].set(xlabel="Samples", ylabel="Training loss", xlim=(0, self._samples), ylim=(0, 1.05 * MAX_LOSS))
+            panels[0].set_yticks([0, 1, 2, MAX_LOSS], ["0", "1", "2", f"≥ {MAX_LOSS:g}"])
             # On a linear axis, a run with eight workers would fill only an eighth of the panel.
             panels[1].set(xlabel="Time (virtual s, log scale)", xscale="log", xticks=(10, 30, 100, 300, 1000))
             panels[1].xaxis.set_major_formatter("{x:g}")
@@ -95,10 +102,28 @@ class TrainingLab:
             panels[0].legend(loc="upper left", bbox_to_anchor=(-0.15, -0.22))
         self._plot.value = plotting.render_svg(self._canvas, "Training loss", prefix=f"m{self._plot.model_id}")
 
+    def _draw_run(self, axes: Axes, k: int, unit: str) -> None:
+        label, (untrained, *later) = self.runs[k]
+        xs = [getattr(point, unit) for point in (untrained, *later)]
+        if unit == "seconds":
+            xs[0] = math.nan  # The logarithmic axis has no 0.
+        # No batch precedes the first evaluation. An untrained model has about the same loss on the test set.
+        losses = [untrained.metrics["loss"], *(point.loss for point in later)]
+        heights = [min(loss, MAX_LOSS) for loss in losses]
+        curve = plotting.draw_curve(axes, k, xs, heights, markersize=3, label=label)
+        if k in self._diverged:
+            axes.plot(xs[-1], MAX_LOSS, "x", color=curve.get_color(), markersize=10, markeredgewidth=2, clip_on=False)
+
     def _ipython_display_(self) -> None:
         def on_click(_: object) -> None:
             button.disabled = True
             status.value = "Training…"
+            if box._view_count:
+                sync.start()
+            else:  # No page shows the controls yet, so the kernel has their values.
+                run_and_report()
+
+        def run_and_report() -> None:
             text = "Interrupted. Press “Train” to start a new run."
             try:
                 description = self.run()
@@ -116,13 +141,11 @@ class TrainingLab:
         status = w.HTML()
         status.add_class("minilayup-words")
         for control in self.controls.values():
-            control.style.description_width = "9.5em"
-            control.add_class("minilayup-slider")
-            if control.has_trait("continuous_update"):
-                control.continuous_update = True  # Otherwise, the kernel is not told how a typed value was rounded.
+            jupyter.prepare_control(control)
+        sync = jupyter.PageSync(self.controls.values(), run_and_report)
         controls = w.Box([*self.controls.values(), button], layout=jupyter.WRAP)
-        hidden = w.HTML(jupyter.NARROW_STYLE + jupyter.list_labels(self.controls.values()))
-        box = w.VBox([controls, status, self._plot, self._timeline, hidden])
+        hidden = [w.HTML(jupyter.NARROW_STYLE), jupyter.describe_scales(self.controls.values())]
+        box = w.VBox([controls, status, self._plot, self._timeline, *hidden])
         box.add_class("minilayup-figure")
         saved = SavedDisplay(box, jupyter.PAGE_SCRIPT)
         on_click(button)

@@ -81,6 +81,17 @@ def test_figure_keeps_plain_keys_and_leaves_shortcuts_to_jupyterlab(gallery: Not
         assert gallery.find_commands(figure.locator(STATE_LINE), key) == [], key
 
 
+def test_figure_gets_its_keys_wherever_the_focus_is(gallery: Notebook) -> None:
+    figure = gallery.browser_figures[FIGURES.index("Interleaving")]
+    line = figure.locator(STATE_LINE)
+    line.fill("Interleaving write=store order=custom")
+    line.press("Enter")
+    for selector in ("[name=order]", "[name=write]", ".play", ".picture"):
+        for key in ("a", "b", "Backspace"):
+            assert gallery.find_commands(figure.locator(selector), key) == [], selector
+    assert line.input_value() == "Interleaving write=store order=custom moves=AAAA"
+
+
 @pytest.mark.parametrize("theme", ["Light", "Dark"])
 def test_text_has_contrast_in_both_themes(gallery: Notebook, theme: str) -> None:
     assert gallery.find_low_contrast(theme) == set()

@@ -142,15 +142,41 @@ def test_finger_taps_and_drags_a_slider(phone: Phone) -> None:
     assert "tau=20 " in phone.line
 
 
-def test_state_line_moves_the_marker_and_stalls_only_a_worker_that_exists(phone: Phone) -> None:
+def test_state_line_moves_the_marker(phone: Phone) -> None:
     phone.open("Race")
     phone.submit()
     phone.paste("Race slow=3 predicted=20")
     assert "prediction: 20%" in phone.page.locator("svg[role=img]").text_content()
+
+
+def test_only_a_worker_that_exists_can_stall(phone: Phone) -> None:
     phone.open("Lanes")
-    phone.paste("Lanes workers=3 stumble=8")
-    assert phone.page.locator("[name=stumble]").input_value() == "3"
+    menu = phone.page.locator("[name=stumble]")
+    phone.paste("Lanes workers=3 stumble=3")
+    assert menu.locator("option").all_inner_texts() == ["none", "worker 0", "worker 1", "worker 2"]
     assert "stall" in phone.page.locator("svg[role=img]").text_content()
+
+    phone.paste("Lanes workers=3 stumble=8")
+    assert "stumble=8 is invalid" in phone.page.locator(".words").inner_text()
+    assert phone.line.endswith("stumble=3")
+
+    phone.page.locator("[name=workers]").fill("2")
+    assert menu.locator("option:checked").inner_text() == "none"
+    assert "stall" not in phone.page.locator("svg[role=img]").text_content()
+    phone.page.locator("[name=workers]").fill("8")
+    assert menu.locator("option").count() == 9
+
+
+def test_question_is_shown_only_with_its_settings(phone: Phone) -> None:
+    phone.open("ClaimSweep")
+    question = phone.page.locator(".question")
+    asked = question.inner_text()
+    phone.submit()
+    phone.page.locator("[name=claim]").select_option(index=1)
+    assert "PD-ASGD" in asked
+    assert "PD-ASGD" not in question.inner_text()
+    phone.page.get_by_role("button", name="Reset").click()
+    assert question.inner_text() == asked
 
 
 def test_controls_agree_with_the_plot_after_back(phone: Phone) -> None:

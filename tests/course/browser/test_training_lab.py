@@ -61,7 +61,7 @@ def test_double_click_trains_once_and_shortcuts_still_work(notebook: Notebook) -
     assert figure.locator("svg").text_content().count(", lr ") == runs + 1
     assert button.is_enabled()
     for control in (figure.locator("xpath=self::*[@tabindex]"), figure.get_by_role("combobox"), button):
-        assert notebook.find_commands(control, "Shift+Enter") == ["runmenu:run"]
+        assert notebook.find_commands(control, "Shift+Enter") == ["notebook:move-cursor-down"]
         assert notebook.find_commands(control, "Control+s") == ["docmanager:save"]
 
 

@@ -230,13 +230,12 @@ def test_waiting_under_jitter_matches_virtual_clock():
 
 
 def test_stall_lengthens_one_batch_with_every_setting():
-    script = """(({range}) => range(7).flatMap(n => range(6).flatMap(j => range(6).flatMap(f => range(8).map(k => {
-      const chosen = {workers: n + 2, jitter: j / 10, factor: f + 1, stumble: String(k + 1)};
-      const settings = {...chosen, ...figure.limit(chosen)};
+    script = """(({range}) => range(7).flatMap(n => range(6).flatMap(j => range(6).flatMap(f => range(n + 2).map(k => {
+      const settings = {workers: n + 2, jitter: j / 10, factor: f + 1, stumble: String(k + 1)};
       const [stalled, usual] = [settings, {...settings, stumble: "0"}].map(s => figure.advance(figure.start(s), 99));
       const getDurations = m => m.spans[settings.stumble - 1].slice(0, 5).map(([begins, ends]) => ends - begins);
       const extra = getDurations(stalled).map((seconds, batch) => seconds - getDurations(usual)[batch]);
       const isVisible = stalled.stall.begins >= 12 && stalled.stall.begins < figure.ends;
-      return isVisible && extra.map(Math.round).filter(Boolean).join() === "6" ? null : chosen;
+      return isVisible && extra.map(Math.round).filter(Boolean).join() === "6" ? null : settings;
     })))))(livingModule).filter(Boolean)"""
     assert node.node("lanes", script) == []

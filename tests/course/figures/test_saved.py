@@ -1,5 +1,6 @@
 """Tests of the images that figures leave in a saved notebook. tests/course/browser/test_saved.py displays them."""
 
+import math
 from types import SimpleNamespace
 from xml.etree import ElementTree
 
@@ -12,6 +13,7 @@ from minilayup.course.figures.saved import WIDGET_TYPE
 from minilayup.course.lesson import LESSONS
 from minilayup.display import plotting
 from minilayup.display.progress import progress_bar
+from minilayup.errors import Diverged
 
 PNG_SIGNATURE = b"\x89PNG"
 
@@ -107,6 +109,24 @@ def test_training_lab_draws_during_a_run_and_survives_an_interrupt(outputs):
     assert not button.disabled
     button.click()
     assert ["stopped" in label for label, _ in lab.runs] == [False, True, False]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("evaluations", [1, 3], ids=["before any progress", "above the axis"])
+def test_training_lab_shows_where_a_run_diverged(monkeypatch, evaluations):
+    def diverge(*_, on_evaluation, **__):
+        for k, loss in enumerate([math.nan, 4.8, 4961.0][:evaluations]):
+            on_evaluation(SimpleNamespace(samples=640 * k, seconds=6.0 * k, loss=loss, metrics={"loss": 2.3}), None)
+        raise Diverged
+
+    pytest.importorskip("ipywidgets")
+    monkeypatch.setattr("minilayup.course.figures.training_lab.train", diverge)
+    lab = figures.TrainingLab(lu.SGD, lr=0.5)
+    assert lab.run() == "lr 0.5: diverged."
+    curve, cross = lab._canvas.axes[0].lines
+    assert list(curve.get_ydata()) == [2.3, 3, 3][:evaluations]
+    assert cross.get_xydata().tolist() == [[640 * (evaluations - 1), 3]]
+    assert lab._canvas.axes[0].get_ylim()[1] > 3
 
 
 def test_training_lab_reports_a_failed_run_and_stays_usable(outputs):
