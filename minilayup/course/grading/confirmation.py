@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from ...errors import ArgumentError
 from .enrollment import Student
 from .gradebook import Gradebook
+from .overrides import Overrides
 from .records import StudentRecord, count_max_points, describe_lessons
 from .resolutions import Resolutions
 
@@ -32,9 +33,11 @@ def confirm_grades(
         if len(students) != 1 and not is_all:
             raise ArgumentError(f"--confirm {reference!r} matches {len(students)} students. Pass one student's ID.")
         chosen |= students
+    overrides = Overrides(book, resolutions)
     for author, record in authors:
         if author in chosen:
-            yield from _confirm(book, record, record.open_lessons.intersection(lessons), "Confirmed")
+            open_lessons = overrides.apply(record, resolutions.enrollment.editions).open_lessons
+            yield from _confirm(book, record, open_lessons.intersection(lessons), "Confirmed")
 
 
 def close_surpassed(book: Gradebook, resolutions: Resolutions) -> Iterator[str]:
@@ -43,7 +46,7 @@ def close_surpassed(book: Gradebook, resolutions: Resolutions) -> Iterator[str]:
     final: defaultdict[tuple[Student, str], float] = defaultdict(int)
     for author, record in authors:
         for notebook in record.books:
-            if notebook.digest and not notebook.is_open:  # An open regrade puts the earlier points in doubt.
+            if notebook.is_final:
                 final[author, notebook.lesson] = max(final[author, notebook.lesson], notebook.points)
     for author, record in authors:
         editions = {notebook.lesson: notebook.edition for notebook in record.books if notebook.is_open}

@@ -13,7 +13,7 @@ from .records import GradedNotebook, StudentRecord, count_max_points, get_exerci
 
 NOT_ATTEMPTED = "– Not attempted."
 NO_FILE = "– There was nothing to grade."
-OVERRIDDEN = "{0.points:g} of {0.max_points} points, set by the instructor for the reason above"
+OVERRIDDEN = "The instructor has given {0.points:g} of {0.max_points} pt for the reason above"
 PROJECT_SUFFIXES = (".zip", ".py", ".md")  # Of the project's files under whose names `wrap_feedback` can return it.
 
 

@@ -6,7 +6,7 @@ survives every regrade, and withdrawing it restores the grader's result.
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import replace
 
 from ...errors import ArgumentError
@@ -32,6 +32,7 @@ class Overrides:
     """
 
     def __init__(self, book: Gradebook, resolutions: Resolutions) -> None:
+        self._book = book
         self._resolutions = resolutions
         self.by_student: dict[Student, list[Override]] = {}
         self._history: defaultdict[Student, set[str]] = defaultdict(set)
@@ -44,7 +45,7 @@ class Overrides:
         return [override for override in self.by_student.get(student, []) if graded >= set(override.ids)]
 
     def apply(self, record: StudentRecord, editions: Mapping[str, int]) -> StudentRecord:
-        """Return a result with its author's overrides. A grade is no longer open if they cover all that is in doubt."""
+        """Return a result with its author's overrides. A grade that they settle is no longer open."""
         author = self._resolutions.find_author(record)
         if author is None or author not in self.by_student:
             return record
@@ -52,7 +53,7 @@ class Overrides:
         def apply_to(notebook: GradedNotebook) -> GradedNotebook:
             notebook = replace(notebook, overrides=self.select(author, notebook.lesson, editions))
             graded = get_points(notebook.lesson, editions.get(notebook.lesson, math.inf))
-            is_settled = notebook.overrides and graded.keys().isdisjoint(notebook.undecided)
+            is_settled = notebook.is_open and notebook.overrides and self._is_settled(author, notebook, graded.keys())
             return notebook.confirm() if is_settled else notebook
 
         applied = replace(record, books=list(map(apply_to, record.books)))
@@ -80,6 +81,16 @@ class Overrides:
             existing = ", ".join(other.exercise for other in self.by_student.get(student, [])) or "none"
             raise ArgumentError(f"{student} has no override for {exercise!r}. This student's overrides: {existing}.")
         return override
+
+    def _is_settled(self, author: Student, notebook: GradedNotebook, graded: Set[str]) -> bool:
+        """Return whether the overrides cover all that is in doubt, or all that a final notebook of the author lacks."""
+        remaining = {id for id in graded if not notebook.find_override(id)}
+        return graded.isdisjoint(notebook.undecided) or any(
+            remaining <= {id for id, verdict in other.verdicts.items() if verdict.passed}
+            for student, record in self._resolutions.list_authored(self._book)
+            for other in record.books
+            if student is author and other.is_final
+        )
 
     def _check(self, student: Student, override: Override, points: float, edition: int) -> None:
         graded = list_graded_exercises(override.lesson, edition)

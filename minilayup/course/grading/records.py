@@ -124,6 +124,11 @@ class GradedNotebook:
         """Whether the points do not count yet, because the grader's conditions may have cost one."""
         return any(note.startswith(OPEN_NOTE) for note in self.notes)
 
+    @property
+    def is_final(self) -> bool:
+        """Whether neither this result nor its regrade is open or incomplete."""
+        return bool(self.digest) and not self.is_open
+
     def confirm(self) -> GradedNotebook:
         """Return a copy whose points count."""
         return replace(self, notes=[note for note in self.notes if not note.startswith(OPEN_NOTE)])

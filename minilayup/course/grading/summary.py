@@ -40,7 +40,8 @@ def describe_matches(download: Download, book: Gradebook, roster: Roster | None)
     if enrollment.enrolled:
         lessons = download.lessons
         authors = {match.student for match in matches}
-        authors |= {download.resolutions.find_author(record) for record in book if lessons.intersection(record.best)}
+        submitted = (record for record in book if lessons.intersection(record.confirm().best))
+        authors |= set(map(download.resolutions.find_author, submitted))
         missing = [student for student in enrollment.enrolled if student not in authors]
         yield from _list("Missing", missing) if missing else ["Missing: none"]
 

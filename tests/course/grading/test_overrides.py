@@ -171,6 +171,28 @@ def test_doubt_about_another_exercise_keeps_the_grade_open(course, monkeypatch):
     assert course.canvas() == {"101": "2"}
 
 
+def test_open_grade_is_final_while_another_notebook_has_all_other_points(course, monkeypatch):
+    grade_with_doubts(course, monkeypatch, ["04.2", "04.4"])
+    verdicts = {id: Verdict(id != "04.2", "right", "an answer") for id in ("04.1", "04.2", "04.4")}
+    monkeypatch.setattr(runner, "judge", lambda *arguments, **options: Judgment(verdicts))
+    course.put("late/Anna Berg/b.ipynb", 0)
+    course.grade("late")
+    assert "3 of 3 points" in course.override("Anna Berg", "04.2", 1)
+    assert course.canvas() == {"101": "3"}
+    assert "0 graded" in course.grade("in")
+    assert "Still in doubt: 04.2, 04.4" in course.override("Anna Berg", "04.2")
+    assert course.canvas() == {}
+
+
+def test_grade_that_an_override_has_settled_is_neither_missing_nor_confirmed(course, monkeypatch):
+    grade_with_doubts(course, monkeypatch, ["04.2"])
+    course.override("Anna Berg", "04.2", 1)
+    course.put("late/John Smith/b.ipynb", 0)
+    assert "Missing (1): Li, Wei" in course.grade("late")
+    assert "Confirmed" not in course.grade("late", "--confirm", "all")
+    assert "Still in doubt: 04.2" in course.override("Anna Berg", "04.2")
+
+
 def test_open_grade_of_format_3_has_every_failed_exercise_in_doubt(course, monkeypatch):
     grade_with_doubts(course, monkeypatch, ["04.2"])
     entry = json.loads((course.out / "book.jsonl").read_bytes()) | {"format": 3}
