@@ -121,7 +121,7 @@ class GradedNotebook:
 
     @property
     def is_open(self) -> bool:
-        """Whether the points do not count yet, because the grader's conditions may have cost one."""
+        """Whether the points do not count yet, because a limit or a failure may have cost one."""
         return any(note.startswith(OPEN_NOTE) for note in self.notes)
 
     @property

@@ -182,6 +182,8 @@ class _History:
             # Files under the same name in another folder, such as one for email, are a separate submission.
             if again and (other.platform or other.source in ("", record.source)):
                 updated = replace(updated, books=record.drop_regraded(other.books))
+                if other.open_lessons and not updated.open_lessons:
+                    updated = updated.confirm()
             if updated != other:
                 self.book.write([updated])
         return saved

@@ -105,6 +105,7 @@ def describe_grade(results: ClassResults, student: Student, lesson: str) -> Iter
         yield f"{title}: open, so in no import file. Still in doubt: {', '.join(doubts)}"
         yield from (f"  {remark}" for remark in record.remarks)
         yield "  Set the points of what is in doubt, or settle the grade with 'minilayup course grade'."
+        yield "  Until then, a grade that you have imported remains on the platform."
     else:
         yield f"{title}: {record.points([lesson])} of {count_max_points(results.editions, only=lesson)} points"
         if any(results.list_unimported([record])):
@@ -150,7 +151,7 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
         f"  minilayup course override STUDENT EXERCISE --points N --reason TEXT --out {shlex.quote(str(book.folder))}"
     )
     open_grades = [f"{own.student} in {describe_lessons([lesson])}" for own in owned for lesson in own.open_lessons]
-    yield from _list("Open, because the grader's conditions may have cost a point", sorted(open_grades), fix)
+    yield from _list("Open, because a limit or a failure may have cost a point", sorted(open_grades), fix)
     unmatched = [match.record.student for match in download.matches if match.reason]
     fix = (
         f"In {download.resolutions.file}, fill in the column 'student' with a name or ID, 'new' or 'ignore'. "

@@ -314,3 +314,11 @@ def test_rerun_completes_an_interrupted_command(graded, monkeypatch):
             file.write('{"format": 4, "override": {"ident')
         graded.override("Anna Berg", "04.2", points)
         assert graded.canvas()["101"] == total
+
+
+def test_open_grade_that_a_regrade_has_replaced_is_not_called_ungraded(course, monkeypatch):
+    with monkeypatch.context() as patch:
+        grade_with_doubts(course, patch, ["04.2"])
+    course.put("in/berganna_101_9001_a.ipynb", 2)
+    assert "not graded" not in course.grade("in", "--again")
+    assert course.canvas() == {"101": "2"}
