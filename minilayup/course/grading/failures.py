@@ -33,7 +33,8 @@ class FailureTracker:
 
     Args:
         shell: The shell.
-        on_failure: A function that receives the first line and the error of each statement that fails.
+        on_failure: A function that receives the first line and the error of each statement that fails, unless it
+            only lacks a variable that an earlier one would have defined.
     """
 
     def __init__(self, shell: Any, on_failure: Callable[[str, str], None]) -> None:
@@ -42,6 +43,7 @@ class FailureTracker:
         self._sources: defaultdict[str, set[str]] = defaultdict(set)  # For each variable, those that it came from.
         self._assigned_by: dict[str, set[str]] = {}  # For each function or class, the globals that a call may assign.
         self._marks: dict[str, list[str]] = {}  # For each variable, the failures that may have affected it.
+        self._skipped: set[str] = set()  # The variables that a failed statement would have defined.
         self._cell = ""
         self._num_prompts = 0
         shell.input_transformers_post.append(defer_syntax_errors)
@@ -87,7 +89,9 @@ class FailureTracker:
             failures.append(NO_INPUT)
         if error is not None:
             description = NO_INPUT if self._num_prompts else _describe(error)
-            self._on_failure(quote_statement(code, self._cell), description)
+            if not (isinstance(error, NameError) and error.name in self._skipped):  # Its cause has been reported.
+                self._on_failure(quote_statement(code, self._cell), description)
+            self._skipped |= names.writes - names.reads
             if isinstance(error, NameError) and error.name in self._marks:  # It only follows from an earlier failure.
                 failures += self._marks[error.name]
             elif not self._is_unfinished(code, names, error):
@@ -101,6 +105,8 @@ class FailureTracker:
                 self._marks.pop(name, None)
                 self._sources[name] = set(needed) if name in needed else set()
                 self._assigned_by[name] = names.globals
+            elif error is not None:  # Its mark suffices. Linking all the words of pasted text would take gigabytes.
+                continue
             self._sources[name] |= names.reads
         if failures or error is not None:  # A stub leaves an empty mark, which explains why the name is undefined.
             for name in names.writes | self._find_changeable(names.reads, NO_INPUT in failures):

@@ -5,11 +5,14 @@ import copy
 import dis
 import inspect
 import re
+from bisect import bisect
+from codeop import PyCF_ALLOW_INCOMPLETE_INPUT  # type: ignore[attr-defined]
 from collections.abc import Iterator
 from types import CodeType
 from typing import NamedTuple
 
 EVALUATORS = {"get_ipython", "eval", "exec"}  # They run code that is a string. Magic commands call the first.
+INCOMPLETE = "incomplete input"
 READS = ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS")
 STATEMENT_START = re.compile(r"(?!(?:else|elif|except|finally)\b)[^\s#)\]}]")
 
@@ -39,18 +42,21 @@ class ImportSplitter(ast.NodeTransformer):
 
 def defer_syntax_errors(lines: list[str]) -> list[str]:
     """Wrap each top-level statement that does not compile in ``exec``, so that it fails alone instead of its cell."""
-    if _is_valid(lines):
+    if not _find_syntax_error(lines):
         return lines
 
     result: list[str] = []
     ends = [index for index, line in enumerate(lines) if STATEMENT_START.match(line)] + [len(lines)]
     while (start := len(result)) < len(lines):
         # A statement can have several unindented lines, such as a decorator or those of a string.
-        candidates = [end for end in ends if end > start]
-        if end := next((end for end in candidates if _is_valid(lines[start:end])), None):
-            result += lines[start:end]
+        first = bisect(ends, start)
+        for index in range(first, len(ends)):
+            if (error := _find_syntax_error(lines[start : ends[index]])) != INCOMPLETE:
+                break
+        if not error:
+            result += lines[start : ends[index]]
         else:
-            invalid = lines[start : candidates[0]]
+            invalid = lines[start : ends[first]]
             result += [f"exec({''.join(invalid)!r})\n"] + ["\n"] * (len(invalid) - 1)  # The line numbers stay.
     return result
 
@@ -86,12 +92,13 @@ def find_names(code: CodeType) -> Names:
     return names
 
 
-def _is_valid(lines: list[str]) -> bool:
+def _find_syntax_error(lines: list[str]) -> str:
+    """Return the message of the syntax error, which is `INCOMPLETE` if more lines may remove it, or ""."""
     try:
-        compile("".join(lines), "<cell>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-    except SyntaxError:
-        return False
-    return True
+        compile("".join(lines), "<cell>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT | PyCF_ALLOW_INCOMPLETE_INPUT)
+    except SyntaxError as error:
+        return error.msg
+    return ""
 
 
 def _iter_blocks(code: CodeType) -> Iterator[CodeType]:

@@ -7,6 +7,7 @@ import pytest
 from IPython.core.interactiveshell import InteractiveShell
 from traitlets.config import Config
 
+from minilayup.course.grading import statements
 from minilayup.course.grading.conditions import NO_INPUT
 from minilayup.course.grading.failures import FailureTracker
 
@@ -131,6 +132,23 @@ def test_each_failed_statement_is_reported_as_it_was_written(run, failed):
     run("\n\nx = 1\nsome prose\n  on two lines\n%absent 1\nif x:\n    1 / 0")
     assert [statement for statement, _ in failed] == ["some prose", "%absent 1", "if x:"]
     assert failed[0][1] == "SyntaxError: invalid syntax"
+
+
+def test_undefined_names_that_follow_from_a_failed_statement_are_not_reported(run, failed):
+    run("import absent as pd\ntable = pd.read()\nsome prose on scratch", "table.head()\nprint(scratch)")
+    assert [statement for statement, _ in failed] == ["import absent as pd", "some prose on scratch", "print(scratch)"]
+
+
+def test_pasted_text_is_compiled_a_constant_number_of_times(run, monkeypatch):
+    compiled = []
+    monkeypatch.setattr(statements, "compile", lambda *args: compiled.append(args[0]) or compile(*args), raising=False)
+    cell = "step 1 loss 0.5\n" * 50 + "answer_00_1 = sum([\n1,\n2,\n])"
+    assert run(cell) == (3, [])
+    assert len("".join(compiled)) < 5 * len(cell)
+
+
+def test_words_of_pasted_text_do_not_depend_on_each_other(run):
+    assert run("a text on answer_00_1 and loss", "loss = 1 / 0")[1] == ["SyntaxError: invalid syntax"]
 
 
 @pytest.mark.parametrize(
