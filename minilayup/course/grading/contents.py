@@ -68,15 +68,17 @@ class Contents:
 
     def _add(self, file: Path, path: Path, origin: str, depth: int = 0) -> None:
         """Record a file, or the contents of an archive."""
+        is_zip = file.suffix.lower() == ".zip"
+        if not is_zip:  # Another archive counts too, because it is copied to the notebook's working folder.
+            self._num_bytes += file.stat().st_size
+            check_size(self._num_bytes, len(self._origins) + 1)
         if not is_archive(file.name):
             self._origins[file] = origin
             self._paths[file] = path
-            self._num_bytes += file.stat().st_size
-            check_size(self._num_bytes, len(self._origins))
             return
 
         try:
-            if file.suffix.lower() != ".zip":
+            if not is_zip:
                 raise Unreadable(f"{ZIP_ONLY}. If it has work to grade, submit that in a zip")
             if depth == MAX_ARCHIVE_DEPTH:
                 raise TooLarge(f"archives are nested more than {MAX_ARCHIVE_DEPTH} levels deep")

@@ -107,7 +107,7 @@ class _Scanner:
 
     def scan(self, folder: Path, depth: int) -> list[Submission]:
         labels = self._read_labels(folder)
-        num_entries = sum(path.is_dir() or _is_notebook_or_archive(path.name) for path in labels)
+        num_entries = sum(path.is_dir() or bool(NOTEBOOK_OR_ZIP.search(path.name)) for path in labels)
 
         named: dict[tuple[str, ...], Submission] = {}
         enclosed: list[Submission] = []
@@ -147,7 +147,10 @@ class _Scanner:
             return True
         if submission.platform and self.modules:  # The platform has changed the names.
             return True
-        return any(_is_notebook_or_archive(name) or name in self.modules for name in names)
+        # Beside a notebook, an archive that the grader does not open may be data, unless it has a student's name.
+        if (self.modules or self._is_identified(submission)) and any(map(is_archive, names)):
+            return True
+        return any(NOTEBOOK_OR_ZIP.search(name) or name in self.modules for name in names)
 
     def _is_package(self, path: Path) -> bool:
         return path.name == PACKAGE and any(os.path.exists(path / name) for name in self.modules)
@@ -232,10 +235,6 @@ def is_archive(name: str) -> bool:
     return bool(compression or ".tar." in name.lower() or ARCHIVE_TYPE.fullmatch(file_type or ""))
 
 
-def _is_notebook_or_archive(name: str) -> bool:
-    return bool(NOTEBOOK_OR_ZIP.search(name)) or is_archive(name)
-
-
 def _make_submission(path: Path, label: Label, paths: list[Path]) -> Submission:
     """Return a submission of ``paths`` by the author that the label of ``path`` names."""
     name = label.name if label.platform else label.name or to_printable(path.name)
@@ -244,7 +243,7 @@ def _make_submission(path: Path, label: Label, paths: list[Path]) -> Submission:
 
 def _is_hidden(path: Path) -> bool:
     """Return whether a path is a tool's settings or backups, such as .gitignore or .ipynb_checkpoints."""
-    return path.name.startswith(".") and not _is_notebook_or_archive(path.name)
+    return path.name.startswith(".") and not NOTEBOOK_OR_ZIP.search(path.name)
 
 
 def _is_named_like_a_student(submission: Submission) -> bool:

@@ -192,6 +192,22 @@ def test_note_on_a_submission_without_work_also_holds_for_an_unknown_archive(tmp
         assert "that can be opened, and the grader opens only zip archives" in contents.notes[0]
 
 
+@pytest.mark.parametrize("name", ["data.csv.gz", "data/images.tar.gz"])
+def test_compressed_data_beside_a_loose_notebook_is_no_submission_of_its_own(tmp_path, name):
+    write_file(tmp_path / "04_hogwild.ipynb")
+    write_file(tmp_path / name, "compressed")
+    (submission,) = find_submissions(tmp_path)
+    assert len(submission.paths) == 2
+
+
+def test_unopened_archive_counts_toward_the_size_limit(tmp_path):
+    write_file(tmp_path / "ann" / "x.ipynb")
+    with open(tmp_path / "ann" / "data.tar", "wb") as sparse:
+        sparse.truncate(2 * 10**9)
+    with open_submission(find_submissions(tmp_path)[0]) as contents:
+        assert contents.is_oversized
+
+
 def test_archive_nesting_is_limited(tmp_path):
     content = make_notebook().encode()
     for name in ("x.ipynb", "one.zip", "two.zip", "three.zip"):
