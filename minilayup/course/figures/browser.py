@@ -136,8 +136,8 @@ class Living:
         element_id = f"minilayup-{uuid4().hex}"
         options = json.dumps({"state": self.state, "data": self.data}).replace("<", "\\u003c")
 
-        # JupyterLab may display one output twice, so use the last element with this ID.
-        element = f"[...document.querySelectorAll('#{element_id}')].at(-1)"
+        # JupyterLab may display one output twice. Each script takes an element to which `show` has given no role yet.
+        element = f"document.querySelector('#{element_id}:not([role])')"
         script = f"{bundle(self.module)}\nshow(figure, {element}, {options});"
         return (
             f'<div id="{element_id}" class="minilayup-living">{self.snapshot().to_html(PREVIEW_NOTE)}</div>\n'

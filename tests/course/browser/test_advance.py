@@ -134,6 +134,24 @@ def test_cell_still_runs_on_purpose(notebook: Notebook, how: str) -> None:
     assert count_runs(notebook) == 1
 
 
+def test_going_on_keeps_the_prediction_beside_a_second_view(notebook: Notebook) -> None:
+    if not has_prediction(notebook):
+        predict(notebook)
+    cell, view = get_cell(notebook, 0), notebook.page.locator(".jp-LinkedOutputView")
+    cell.locator(".jp-InputPrompt").click()
+    notebook.page.evaluate("async () => { await jupyterapp.commands.execute('notebook:create-output-view'); }")
+    try:
+        view.get_by_role("button", name="Submit prediction").wait_for()
+        cell.locator(".jp-InputPrompt").click()
+        go_on(notebook, to=1)
+        notebook.wait_until_idle()
+        assert [part.locator(".state input").count() for part in (cell, view)] == [1, 1]  # Neither is a preview.
+    finally:
+        notebook.page.locator(".lm-TabBar-tab", has_text="Output View").locator(".lm-TabBar-tabCloseIcon").click()
+        view.wait_for(state="detached")
+    assert has_prediction(notebook)
+
+
 def test_cells_run_in_a_new_kernel(notebook: Notebook) -> None:
     """This test must be the last one that uses the notebook."""
     get_cell(notebook, 0).locator(".cm-line").last.click()
