@@ -128,10 +128,6 @@ export function read(figure, words) {
     else if (!isFormer)
       throw new Error(`Unknown control “${given}”. Use one of: ${controls.map((control) => control.name).join(", ")}.`);
   }
-  for (const control of figure.controls.filter(({ isOffered }) => isOffered)) {
-    const offered = offeredBy(control, settings).map((value) => [value, control.options[value]]);
-    allowed({ name: control.name, options: Object.fromEntries(offered) }, settings[control.name]);
-  }
   return { settings, bet };
 }
 

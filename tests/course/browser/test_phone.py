@@ -156,10 +156,11 @@ def test_only_a_worker_that_exists_can_stall(phone: Phone) -> None:
     assert menu.locator("option").all_inner_texts() == ["none", "worker 0", "worker 1", "worker 2"]
     assert "stall" in phone.page.locator("svg[role=img]").text_content()
 
-    phone.paste("Lanes workers=3 stumble=8")
-    assert "stumble=8 is invalid" in phone.page.locator(".words").inner_text()
-    assert phone.line.endswith("stumble=3")
+    phone.paste("Lanes workers=3 stumble=8")  # Earlier releases wrote such lines, in which no worker stalled.
+    assert menu.locator("option:checked").inner_text() == "none"
+    assert "stumble=8" not in phone.line
 
+    phone.paste("Lanes workers=3 stumble=3")
     phone.page.locator("[name=workers]").fill("2")
     assert menu.locator("option:checked").inner_text() == "none"
     assert "stall" not in phone.page.locator("svg[role=img]").text_content()
