@@ -412,7 +412,8 @@ def test_race_reports_each_finding_once(
             assert page.count(escape(finding)) == 1
     assert "The preview is a separate race" in result.stdout
     assert "The preview is a separate race" in page
-    assert page.count("Time to 80% test accuracy on Fashion-MNIST, 4 workers") == 1
+    for text in (result.stdout, page):
+        assert text.count("Time to 50% test accuracy on Fashion-MNIST, over 3 seeds") == (1 if interrupt_preview else 2)
     assert "main job" not in result.stdout + page
 
 
