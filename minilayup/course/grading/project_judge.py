@@ -75,6 +75,7 @@ class ProjectJudge:
         """
         verdicts: dict[str, Verdict] = {}
         notes = []
+        in_doubt = []
         for part in list_parts():
             with self._occupy(num_slots=1):
                 results = self._run(package, part, part.tests)
@@ -83,9 +84,10 @@ class ProjectJudge:
                 with self._occupy(self._num_threads):
                     results |= self._run(package, part, failed)
             verdicts |= results
-            doubts = drop_repeats(find_condition(verdict.yours, PROJECT_CONDITIONS) for verdict in results.values())
-            notes += [f"{OPEN_NOTE}{part.title}: {doubt}" for doubt in doubts if doubt]
-        return GradedNotebook(PROJECT, to_printable(package.name), verdicts, notes)
+            doubts = {id: find_condition(verdict.yours, PROJECT_CONDITIONS) for id, verdict in results.items()}
+            notes += [f"{OPEN_NOTE}{part.title}: {doubt}" for doubt in drop_repeats(doubts.values()) if doubt]
+            in_doubt += [id for id, doubt in doubts.items() if doubt]
+        return GradedNotebook(PROJECT, to_printable(package.name), verdicts, notes, in_doubt=in_doubt)
 
     @contextmanager
     def _occupy(self, num_slots: int) -> Iterator[None]:

@@ -12,22 +12,20 @@ from ...host.limits import count_usable_cores, read_available_memory
 from ..lesson import LESSONS, Numbers
 from .checker import Checker
 from .class_parameters import is_keyed, list_disagreements, list_key_doubts
-from .conditions import find_condition
 from .confinement import check_confinement
 from .contents import open_submission, open_working_folder
 from .doubts import list_doubts
 from .download import Download
 from .enrollment import Enrollment
 from .gradebook import Gradebook
-from .judge import SetupFailed, judge
+from .judge import Judgment, SetupFailed, judge
 from .labels import MOODLE
 from .migration import iter_legacy_digests
 from .notebook import Notebook
 from .overrides import Overrides
-from .packages import Package
 from .parameters import complete_parameters, derive_parameters, select_parameters
 from .project import PROJECT
-from .project_judge import PROJECT_CONDITIONS, ProjectJudge
+from .project_judge import ProjectJudge
 from .records import GradedNotebook, StudentRecord
 from .settings import Settings
 from .submissions import Submission
@@ -217,7 +215,7 @@ class _Grader:
             with open_submission(job.submission, is_project) as contents:
                 notes = contents.notes
                 for package in contents.packages if is_project else ():
-                    books.append(self._grade_package(package))
+                    books.append(self.project_judge.judge(package))
                 for notebook in contents.notebooks:
                     if self.settings.is_selected(notebook.lesson):
                         books.append(self._grade_notebook(job, notebook))
@@ -236,11 +234,6 @@ class _Grader:
         digest = job.compute_digest(self.settings, has_mismatch)
         books = [replace(notebook, digest=digest) for notebook in books]
         return replace(job.record, digest=digest, books=books, notes=notes)
-
-    def _grade_package(self, package: Package) -> GradedNotebook:
-        result = self.project_judge.judge(package)
-        in_doubt = [id for id, verdict in result.verdicts.items() if find_condition(verdict.yours, PROJECT_CONDITIONS)]
-        return replace(result, in_doubt=in_doubt)
 
     def _grade_notebook(self, job: _Job, notebook: Notebook) -> GradedNotebook:
         failures = self.setup_failures[notebook.lesson]
@@ -264,22 +257,26 @@ class _Grader:
                 except SetupFailed as error:
                     self.setup_failures[notebook.lesson].append(str(error))
                     raise
-                file = to_printable(notebook.file.name)
-                origin = to_printable(notebook.origin)
-                if is_keyed(notebook.lesson, self.settings, self.enrollment):
-                    disagreements = list_key_doubts(notebook, self.settings.key, numbers, judgment)
-                else:
-                    disagreements = list_disagreements(notebook, judgment.notes, self.enrollment)
-                notes = notebook.notes + judgment.notes + list_doubts(notebook, judgment) + disagreements
-                result = GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=origin)
-                in_doubt = [
-                    id
-                    for id in (judgment.missing if result.is_open else [])
-                    if disagreements or list_doubts(notebook, replace(judgment, missing=[id]))
-                ]
-                results.append(replace(result, in_doubt=in_doubt))
+                results.append(self._build_result(notebook, numbers, judgment))
         self.setup_failures[notebook.lesson] = []  # Other threads may still be reading the old list.
         return max(results, key=lambda result: (result.points, result.is_open))
+
+    def _build_result(self, notebook: Notebook, numbers: Numbers, judgment: Judgment) -> GradedNotebook:
+        """Return the result of a run with the parameters ``numbers``, including any reasons to leave it open."""
+        if is_keyed(notebook.lesson, self.settings, self.enrollment):
+            disagreements = list_key_doubts(notebook, self.settings.key, numbers, judgment)
+        else:
+            disagreements = list_disagreements(notebook, judgment.notes, self.enrollment)
+        notes = notebook.notes + judgment.notes + list_doubts(notebook, judgment) + disagreements
+        file = to_printable(notebook.file.name)
+        result = GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=to_printable(notebook.origin))
+        if not result.is_open:
+            return result
+
+        in_doubt = [
+            id for id in judgment.missing if disagreements or list_doubts(notebook, replace(judgment, missing=[id]))
+        ]
+        return replace(result, in_doubt=in_doubt)
 
     def _list_parameters(self, job: _Job, notebook: Notebook) -> Sequence[Numbers]:
         """Return the exercise parameters to try, of which the best result counts."""
