@@ -22,7 +22,7 @@ Read the files in this order:
 5. ``all_reduce`` and ``gossip``: synchronous and asynchronous communication.
 6. ``gpu`` and ``batches``: the CUDA streams that let all of this overlap, and moving data to a GPU.
 
-You can skip the other files, which deal with wrong arguments and unusual models.
+You can skip the folder ``support``, which deals with wrong arguments and unusual models.
 
 This folder can be copied into another project. `minilayup.train` passes its own run, which has more features, to the
 same four functions. Short helpers such as ``Layer._allocate`` exist so that subclasses outside this folder can

@@ -18,10 +18,10 @@ that stores them.
 from functools import partial
 
 from .all_reduce import Bucket
-from .checks import check_argument
 from .hooks import Grads
 from .replica import Layer
 from .run import Run
+from .support.checks import check_argument
 from .threads import ThreadFunction
 from .view import View
 

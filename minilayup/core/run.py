@@ -12,13 +12,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from . import checks, gossip, gpu
+from . import gossip, gpu
 from .all_reduce import AllReduce
 from .batches import to_device
-from .checks import check_argument
-from .guarded_view import GuardedGPUView, GuardedView, Guards
 from .hooks import Grads
 from .replica import Layer, Replica, average_weights, create_layers
+from .support import checks
+from .support.checks import check_argument
+from .support.guarded_view import GuardedGPUView, GuardedView, Guards
 from .threads import Queue, ThreadFunction, ThreadGroup
 from .view import LayerCallback, Loss, View
 

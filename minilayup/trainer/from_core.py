@@ -14,8 +14,8 @@ from torch import Tensor, nn
 
 from .. import core, rules
 from ..core.all_reduce import Bucket
-from ..core.model_state.result import copy_with_state
 from ..core.replica import average_weights
+from ..core.support.model_state.result import copy_with_state
 from ..core.threads import ThreadFunction
 from ..core.view import Loss
 from ..errors import ArgumentError, SetupError, check_type, choose, number, positive_int

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from minilayup import core
-from minilayup.core.checkpointing import RewindGuard
+from minilayup.core.support.checkpointing import RewindGuard
 
 
 @every_method

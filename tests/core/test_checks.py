@@ -57,7 +57,7 @@ def test_bad_argument_is_named(arguments, message):
 
 @every_method
 def test_only_one_thread_may_use_mps(method, workers, monkeypatch):
-    monkeypatch.setattr(core.checks, "parse_devices", lambda devices: [torch.device("mps:0")])
+    monkeypatch.setattr(core.support.checks, "parse_devices", lambda devices: [torch.device("mps:0")])
     for cls in (torch.Tensor, nn.Module):
         monkeypatch.setattr(cls, "to", lambda self, device: self)
     with pytest.raises(ValueError, match="several threads on 'mps'"):

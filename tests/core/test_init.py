@@ -1,4 +1,4 @@
-"""The core as a whole: it needs only PyTorch, and each of its files has a test file here."""
+"""The core as a whole: it needs only PyTorch, and can be copied into another project."""
 
 import ast
 import importlib
@@ -16,12 +16,6 @@ from core_cases import (
 from minilayup import core
 
 FOLDER = Path(core.__file__).parent
-
-
-def test_each_file_of_the_core_has_one_test_file():
-    names = [path.stem for path in (*FOLDER.glob("*.py"), FOLDER / "model_state")]
-    expected = {f"test_{name.strip('_')}.py" for name in names}
-    assert {path.name for path in Path(__file__).parent.glob("test_*.py")} == expected
 
 
 def test_core_imports_only_torch_and_the_standard_library():

@@ -21,8 +21,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ...core.model_state import attributes
-from ...core.model_state.attributes import (
+from ...core.support.model_state import attributes
+from ...core.support.model_state.attributes import (
     MISSING,
     Kind,
     Location,
@@ -30,9 +30,9 @@ from ...core.model_state.attributes import (
     get_attributes,
     set_attribute,
 )
-from ...core.model_state.copier import Copier as CoreCopier
-from ...core.model_state.copier import IndependentCopier, are_items_shared, has_destructor
-from ...core.model_state.tensors import are_identical, clone, is_plain_tensor
+from ...core.support.model_state.copier import Copier as CoreCopier
+from ...core.support.model_state.copier import IndependentCopier, are_items_shared, has_destructor
+from ...core.support.model_state.tensors import are_identical, clone, is_plain_tensor
 from ...weights.copying import copy_model, hash_tensors, rebind
 from ...weights.hooks import is_own_hook
 

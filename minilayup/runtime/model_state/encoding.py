@@ -23,8 +23,8 @@ import torch
 from torch import Tensor, nn
 
 from ...core.gpu import is_gpu
-from ...core.model_state.attributes import MISSING, Location, get_attributes, set_attribute
-from ...core.model_state.tensors import is_plain_tensor
+from ...core.support.model_state.attributes import MISSING, Location, get_attributes, set_attribute
+from ...core.support.model_state.tensors import is_plain_tensor
 from ...errors import warn
 from .changes import GENERATORS, RESOURCES, Change, Copier, ModelCopy, Part, has_attributes, list_hooks
 

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from ...core.gpu import synchronize
-from ...core.model_state import tracking
-from ...core.model_state.tracking import ViewState
+from ...core.support.model_state import tracking
+from ...core.support.model_state.tracking import ViewState
 from ...weights.hooks import is_own_hook
 from ...weights.replica import Replica
 from ..scheduling.clocks import VirtualClock

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from ...core.model_state.tensors import is_plain_tensor
+from ...core.support.model_state.tensors import is_plain_tensor
 from ...weights.copying import stop_sharing
 
 

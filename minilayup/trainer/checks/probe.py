@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...core.model_state.attributes import ModelCopy
-from ...core.model_state.changes import ChangeDetector
+from ...core.support.model_state.attributes import ModelCopy
+from ...core.support.model_state.changes import ChangeDetector
 from ...errors import ignore_warnings
 from ...host.process_state import preserve_global_state
 from ...runtime.gpu.formats import apply_formats

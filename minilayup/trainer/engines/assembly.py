@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from ...core.checkpointing import RewindGuard
+from ...core.support.checkpointing import RewindGuard
 from ...runtime.comm.collectives import Collectives
 from ...runtime.comm.links import as_network
 from ...runtime.comm.transport import LinkTransport, Transport

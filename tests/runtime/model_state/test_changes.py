@@ -10,7 +10,7 @@ import torch
 from stateful import describe
 from torch import nn
 
-from minilayup.core.model_state.copier import LOG_LENGTH
+from minilayup.core.support.model_state.copier import LOG_LENGTH
 from minilayup.host.packing import pack, unpack
 from minilayup.runtime.model_state.changes import Copier, ModelCopy, find_changes, transfer
 from minilayup.runtime.model_state.encoding import apply_record, encode

@@ -19,9 +19,9 @@ from torch import nn
 
 import minilayup as lu
 from minilayup import core
-from minilayup.core.model_state import snapshots
-from minilayup.core.model_state.attributes import LARGE_BYTES
-from minilayup.core.model_state.changes import LARGE_ITEMS
+from minilayup.core.support.model_state import snapshots
+from minilayup.core.support.model_state.attributes import LARGE_BYTES
+from minilayup.core.support.model_state.changes import LARGE_ITEMS
 
 BATCHES = list(zip(X.split(BATCH), Y.split(BATCH)))
 METHODS = {"one view": (core.layup, lu.SGD()), "several views": (core.pd_asgd, lu.PDASGD())}

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..replica import Replica
+from ...replica import Replica
 from .attributes import ModelCopy
 from .copier import FinalCopier, IndependentCopier
 from .tracking import ThreadState

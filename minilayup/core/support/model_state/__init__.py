@@ -1,4 +1,4 @@
-"""A model's state besides its weights, such as a step counter, a log or a hidden state. You can skip this folder.
+"""A model's state besides its weights, such as a step counter, a log or a hidden state.
 
 A forward pass may change the attributes of its module. A thread that always uses one view finds those changes in its
 next pass. In PD-ASGD, however, the forward thread takes a different view for each batch, and must bring the attributes

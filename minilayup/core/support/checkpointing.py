@@ -1,4 +1,4 @@
-"""Activation checkpointing with several threads. You can skip this file.
+"""Activation checkpointing with several threads.
 
 A checkpointed block runs again in the backward pass. To get the same dropout masks there, PyTorch rewinds the random
 number generator (RNG), which all threads share. That works only if no other thread draws numbers in the meantime, so
@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import Node, node_creation_hook
 
-from .gpu import is_gpu
+from ..gpu import is_gpu
 
 LATE_MESSAGE = (
     "Activation checkpointing is about to rewind the RNG while other threads compute, so it could recompute other "

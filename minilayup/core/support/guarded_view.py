@@ -1,4 +1,4 @@
-"""The `View` that `train` uses, which is also right for unusual models. You can skip this file."""
+"""The `View` that `train` uses, which is also right for unusual models."""
 
 import copy
 import threading
@@ -9,14 +9,14 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
+from ..gpu import GPUView
+from ..replica import Replica
+from ..threads import ThreadGroup
+from ..view import View
 from .checkpointing import Mode, RewindGuard, Turns
-from .gpu import GPUView
 from .model_state.attributes import ModelCopy
 from .model_state.result import ThreadStates, copy_with_state
 from .model_state.tracking import ThreadState, ViewState
-from .replica import Replica
-from .threads import ThreadGroup
-from .view import View
 
 
 class Guards:

@@ -1,4 +1,4 @@
-"""Checks of the arguments and the result of `train`. You can skip this file."""
+"""Checks of the arguments and the result of `train`."""
 
 import sys
 import warnings
@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import nn
 
-from .replica import Replica
-from .threads import ThreadFunction
+from ..replica import Replica
+from ..threads import ThreadFunction
 
 
 def check_argument(name: str, value: object, is_valid: bool, expected: str) -> None:

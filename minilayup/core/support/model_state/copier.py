@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor, UntypedStorage
 
-from ..gpu import get_current_stream, is_gpu
+from ...gpu import get_current_stream, is_gpu
 from .attributes import (
     LARGE_BYTES,
     MISSING,
