@@ -7,10 +7,10 @@ from typing import Any
 import torch
 from torch import nn
 
+from ..core.support.flattening import disable_flattening
 from ..errors import ArgumentError
 from ..runtime.gpu.streams import wait_for
 from ..weights.copying import check_untied
-from ..weights.flattening import disable_flattening
 from ..weights.hooks import Grads
 from ..weights.replica import Replica
 from .bindings import HOW_TO_CHANGE

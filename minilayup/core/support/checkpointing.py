@@ -70,7 +70,7 @@ class Turns:
         return loss
 
     def _on_node(self, node: Node) -> None:
-        if self.mode is Mode.UNDECIDED and _is_checkpointing(node):
+        if self.mode is Mode.UNDECIDED and is_checkpointing(node):
             self.mode = Mode.EXCLUSIVE
 
 
@@ -111,7 +111,7 @@ def _register_tool() -> int:
 
 
 def _on_set_rng_state(code: CodeType, offset: int) -> None:
-    if not getattr(_thread, "is_guarded", False) or not _is_checkpointing(torch._C._current_autograd_node()):
+    if not getattr(_thread, "is_guarded", False) or not is_checkpointing(torch._C._current_autograd_node()):
         return
     error = sys.exception()
     if isinstance(error, RuntimeError) and str(error) == LATE_MESSAGE:
@@ -124,7 +124,7 @@ def _on_set_rng_state(code: CodeType, offset: int) -> None:
         raise RuntimeError(LATE_MESSAGE)
 
 
-def _is_checkpointing(node: Node | None) -> bool:
+def is_checkpointing(node: Node | None) -> bool:
     """Return whether the thread runs a checkpointed block, given the node that autograd is creating or running."""
     if node is not None and "Checkpoint" in node.name():  # With use_reentrant=True, and in other libraries.
         return True

@@ -16,11 +16,11 @@ import torch
 from torch import Tensor, nn
 
 from ...core.gpu import synchronize
+from ...core.support.flattening import disable_flattening
 from ...core.view import Loss, View
 from ...data.batches import clone, get_signature, map_tensors, tensors
 from ...errors import ignore_warnings
 from ...weights.copying import copy_model, stop_sharing
-from ...weights.flattening import disable_flattening
 from ...weights.hooks import Grads
 from ...weights.replica import Replica, wrap_layers
 from .streams import get_device_module, use_generator

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ...core.support.flattening import disable_flattening
 from ...core.support.model_state.attributes import ModelCopy
 from ...core.support.model_state.changes import ChangeDetector
 from ...errors import ignore_warnings
@@ -18,7 +19,6 @@ from ...runtime.gpu.formats import apply_formats
 from ...runtime.gpu.streams import select_device
 from ...runtime.traits import Traits
 from ...weights.copying import address, copy_model, is_alias, is_compiled, lazy_clone
-from ...weights.flattening import disable_flattening
 from ...weights.hooks import graph_nodes, leaves
 from ..checkpoint.device_rng import get_device_rng_states
 from ..config.plan import Plan

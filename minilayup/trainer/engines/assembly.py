@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from ...core.support.checkpointing import RewindGuard
+from ...core.support.flattening import disable_flattening
 from ...runtime.comm.collectives import Collectives
 from ...runtime.comm.links import as_network
 from ...runtime.comm.transport import LinkTransport, Transport
@@ -27,7 +28,6 @@ from ...runtime.scheduling.threads import Clock, Program
 from ...runtime.scheduling.trace import Trace
 from ...runtime.view import Observer, View
 from ...weights.copying import copy_model, stop_sharing
-from ...weights.flattening import disable_flattening
 from ...weights.memory import Memory
 from ...weights.replica import Replica, trainable
 from ..checks.custom_state import StateMonitor, adopt_tensors, find_storages, is_builtin

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ...core.support.flattening import disable_flattening
 from ...host.process_state import preserve_global_state
 from ...rules import SGD, AdamW
 from ...runtime.gpu.formats import apply_formats
@@ -25,7 +26,6 @@ from ...runtime.graph_view import GraphState
 from ...runtime.run import Run
 from ...runtime.scheduling.threads import Clock, Program
 from ...weights.copying import copy_model
-from ...weights.flattening import disable_flattening
 from ...weights.hooks import remove_backward_hooks
 from ...weights.memory import Memory, SharedMemory
 from ...weights.replica import Layer, Replica

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.weights.flattening import disable_flattening
+from minilayup.core.support.flattening import disable_flattening
 
 DATA = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 STEPS = 24
