@@ -17,7 +17,7 @@ from typing import Any
 
 import minilayup as lu
 from minilayup.display.json_output import format_json, machine_info, round_floats
-from minilayup.experiments.benchmarks.network import Network
+from minilayup.experiments.benchmarks.network import VirtualNetwork
 from minilayup.runtime.network.rendezvous import Ranks
 
 ROUNDS = 7
@@ -48,7 +48,7 @@ def measure(task: lu.Task, **options: Any) -> list[float]:
 
 def measure_with_torchrun() -> list[float]:
     """Run all cases on two hosts, whose ranks get the environment that torchrun sets."""
-    with Network(MBITS, burst_kb=8) as network:
+    with VirtualNetwork(MBITS, burst_kb=8) as network:
         for rank in range(2):
             ranks = Ranks(rank, 2, local=0, here=1, address=network.address(0), port=29500)
             environment = {**os.environ, **ranks.environment(), "OMP_NUM_THREADS": "1"}

@@ -39,7 +39,7 @@ from matplotlib.figure import Figure
 import minilayup as lu
 from minilayup.display import plotting
 from minilayup.display.json_output import format_json, machine_info, round_floats
-from minilayup.experiments.benchmarks.network import Network
+from minilayup.experiments.benchmarks.network import VirtualNetwork
 from minilayup.experiments.options import expect_skipped_sends
 from minilayup.experiments.paper.ratios import Ratio, Sample
 from minilayup.experiments.significance import estimate_mean
@@ -207,7 +207,7 @@ def summarize(comparison: lu.Comparison) -> dict[str, Any]:
 
 def run_over_link(trials: list[Trial]) -> list[lu.Result]:
     """Run trials in order under torchrun, on two hosts whose link ``tc tbf`` limits in both directions."""
-    with tempfile.TemporaryDirectory() as folder, Network(MBITS, burst_kb=8) as network:
+    with tempfile.TemporaryDirectory() as folder, VirtualNetwork(MBITS, burst_kb=8) as network:
         torch.save(trials, Path(folder, "trials.pt"))
         for rank in range(2):
             torchrun = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", f"--node-rank={rank}"]
@@ -395,7 +395,7 @@ def main() -> None:
         cnn = stored["workloads"][CNN]
         cnn.setdefault("repetitions", []).append(repeat_cnn(images, cnn["tuned"]))
     else:
-        Network(MBITS).close()  # Fails now if this machine cannot create the link.
+        VirtualNetwork(MBITS).close()  # Fails now if this machine cannot create the link.
         stored = measure_one_host(images, arguments.wheel) if arguments.wheel else json.loads(path.read_bytes())
         stored["slow_link"] = measure_slow_link(images)
     path.write_text(format_json(round_floats(stored)), encoding="utf-8")

@@ -29,7 +29,7 @@ from ..trainer.engines.in_process import Virtual
 from ..trainer.results.result import Result
 from ..trainer.train import train
 from ..weights.replica import Replica
-from .measurements import Measurement, Report, Statistics
+from .measurements import Measurement, PredictionChart, Statistics
 from .resources import alone
 
 WORKLOADS = ("vision", "language")
@@ -239,9 +239,9 @@ class Hardware:
             result=result,
         )
 
-    def report(self, runs: Sequence[Measurement], *quantities: str) -> Report:
+    def report(self, runs: Sequence[Measurement], *quantities: str) -> PredictionChart:
         """Return a chart of the measured and predicted "throughput" (the default), "staleness" or "traffic"."""
-        return Report(runs, quantities or ("throughput",))
+        return PredictionChart(runs, quantities or ("throughput",))
 
 
 def predict(

@@ -66,7 +66,7 @@ class Measurement:
         return self.result.is_host_limited
 
 
-class Report(Chart):
+class PredictionChart(Chart):
     """A bar chart of measured and predicted values, with one panel per quantity.
 
     Args:

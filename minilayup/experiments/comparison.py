@@ -21,7 +21,7 @@ from ..trainer.engines.in_process import Virtual
 from ..trainer.results.result import LOADING_LIMIT, Result, advise_on_host_limit
 from ..trainer.results.score import is_target_met
 from ..trainer.resume import parse_engine
-from .significance import SIGNIFICANCE_LEVEL, PairedTest, Verdict, log_time
+from .significance import SIGNIFICANCE_LEVEL, MethodVerdict, PairedTest, log_time
 from .tuning import Configuration
 lazy from ..display.curves import draw_curves
 
@@ -168,7 +168,7 @@ class Comparison:
         """Return the duration of the longest run in seconds, or NaN if no run finished."""
         return max((run.seconds for runs in self.results.values() for run in runs), default=math.nan)
 
-    def rank(self) -> dict[str, Verdict]:
+    def rank(self) -> dict[str, MethodVerdict]:
         """Test each method for a significant difference from the best method.
 
         Methods are ranked by time to target if at least two reach it with every seed, and by final score otherwise.
@@ -194,7 +194,9 @@ class Comparison:
 
         test = PairedTest(values, least=by_time or self.first_run.metric != "accuracy")
         p_values = {name: test.compute_p_value(name, test.best) for name in values if name != test.best}
-        return {test.best: Verdict(by_time)} | {name: Verdict(by_time, p_value) for name, p_value in p_values.items()}
+        return {test.best: MethodVerdict(by_time)} | {
+            name: MethodVerdict(by_time, p_value) for name, p_value in p_values.items()
+        }
 
     def verdicts(self) -> dict[str, str]:
         """Return each method's significance test outcome from `rank` as text.

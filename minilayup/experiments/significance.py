@@ -15,7 +15,7 @@ MAX_SEEDS = 1_000_000
 
 
 @dataclass(frozen=True)
-class Verdict:
+class MethodVerdict:
     """The outcome of testing one method against the best method of a comparison.
 
     Attributes:

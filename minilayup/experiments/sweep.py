@@ -21,7 +21,7 @@ from ..task import Task
 from .compare import COMPARE_DEFAULTS, Experiment, choose_defaults
 from .comparison import Comparison, format_count, format_times, write_csv
 from .options import keep_finished_runs, show_warnings_once
-from .significance import SIGNIFICANCE_LEVEL, Verdict, log_time
+from .significance import SIGNIFICANCE_LEVEL, MethodVerdict, log_time
 lazy from ..display.plotting import COLORS
 
 # Arguments that exclude each other. A condition that sets one replaces the shared value of all.
@@ -228,7 +228,7 @@ def _make_experiment(condition: str, shared: Mapping[str, Any], overrides: Mappi
     return experiment
 
 
-def _classify_time(comparison: Comparison, name: str, verdicts: Mapping[str, Verdict]) -> str:
+def _classify_time(comparison: Comparison, name: str, verdicts: Mapping[str, MethodVerdict]) -> str:
     """Return the legend entry for a method's time to the target, given the result of `Comparison.rank`."""
     if comparison.has_upper_bound(name):
         return BOUNDED

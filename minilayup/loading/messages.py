@@ -48,7 +48,7 @@ def encode(value: Any, keys: Mapping[int, int]) -> bytes:
         keys: The keys of the `Classes.copied`, by the IDs of this process's copies.
     """
     file = io.BytesIO()
-    _Pickler(file, keys).dump(value)
+    _MessagePickler(file, keys).dump(value)
     return file.getvalue()
 
 
@@ -65,7 +65,7 @@ def unwrap(value: Any) -> Any:
     return value
 
 
-class _Pickler(CodePickler):
+class _MessagePickler(CodePickler):
     def __init__(self, file: io.BytesIO, keys: Mapping[int, int]) -> None:
         self.dispatch_table = {**ForkingPickler(file).dispatch_table, **CodePickler.dispatch_table}
         super().__init__(file)  # reads the dispatch table

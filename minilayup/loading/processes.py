@@ -68,7 +68,7 @@ class LoadingProcesses:
         self._queues = [context.Queue() for _ in range(options.num_workers)]
         with (
             use_script_server() if options.start_method == "forkserver" else nullcontext(),
-            hide_main_module(options.start_method != "fork"),  # The `Delivery` imports it, and reports any error.
+            hide_main_module(options.start_method != "fork"),  # The `SharedArgument` imports it, and reports any error.
             ignore_warnings("This DataLoader|This process"),  # The user's own loader has warned about too many workers.
         ):
             loader = DataLoader(

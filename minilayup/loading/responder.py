@@ -40,7 +40,7 @@ class Request(NamedTuple):
     seed_key: tuple[int, ...] | None = None
 
 
-class Contents(NamedTuple):
+class LoadingInputs(NamedTuple):
     """The inputs of a loading process: the dataset, the classes for `encode` and the generators for `Seeder`."""
 
     rows: Rows
@@ -55,7 +55,8 @@ class Responder(IterableDataset[tuple[int, bytes]]):
     A map-style dataset would not do, because a ``DataLoader`` decides itself when it asks for the next indices.
 
     Attributes:
-        contents: The `Contents`, or a `Delivery` of them. If that fails, its traceback answers the first request.
+        contents: The `LoadingInputs`, or a `SharedArgument` of them. If that fails, its traceback answers the first
+            request.
         queues: One queue of numbered requests per process. None ends a process.
         ignored_signals: The signals that the run survives. A terminal and SLURM send them to every process of a job.
     """

@@ -22,8 +22,8 @@ from ..host.spawning import START_LOCK, explain_shared_memory_errors, is_shared_
 from .messages import Classes
 from .prefetcher import Prefetcher
 from .processes import LoadingProcesses
-from .responder import Contents, Request, confirm_start, initialize
-from .transfer import DatasetPickler, Delivery
+from .responder import LoadingInputs, Request, confirm_start, initialize
+from .transfer import DatasetPickler, SharedArgument
 
 ALTERNATIVE = 'pass the DataLoader num_workers=0, or multiprocessing_context="fork" on Linux'
 PICKLING_HINT = f"Open the dataset's files and connections on first use, or {ALTERNATIVE}."
@@ -84,9 +84,9 @@ def _start(rows: Rows, classes: Classes, options: WorkerOptions, *arguments: Any
     with ExitStack() as on_error:
         with _explain_failure(PICKLING_HINT):
             pickler = Survey(rows) if is_forked else DatasetPickler()
-            contents: Any = Contents(rows, pickler.copied_classes, pickler.generators)
+            contents: Any = LoadingInputs(rows, pickler.copied_classes, pickler.generators)
             if isinstance(pickler, DatasetPickler):  # It fills both collections while it pickles the rows.
-                contents = Delivery(contents, pickler)
+                contents = SharedArgument(contents, pickler)
         classes.copied |= pickler.copied_classes
         del pickler  # It keeps a table of all the dataset's objects.
 

@@ -29,7 +29,7 @@ CTYPES = (ctypes.Array, ctypes.Structure, ctypes._SimpleCData)
 
 
 class DatasetPickler(PayloadPickler):
-    """A pickler for a `Delivery`.
+    """A pickler for a `SharedArgument`.
 
     Attributes:
         generators: The random generators that it has pickled.
@@ -70,7 +70,7 @@ def _find_script_globals() -> dict[str, Any]:
     return variables
 
 
-class Delivery:
+class SharedArgument:
     """An argument that is pickled once for all processes. Each receives ``value``, or the text of its traceback.
 
     As in a plain ``DataLoader``, this moves the CPU tensors in ``value`` into shared memory.

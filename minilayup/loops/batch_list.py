@@ -34,7 +34,7 @@ class BatchList:
         """Store everything that a sampler yields."""
         data = bytearray()
         offsets = array("q", [0])
-        pickler = _Pickler(data)
+        pickler = _BatchPickler(data)
         for batch in batches:
             pickler.dump(batch)
             pickler.clear_memo()
@@ -50,10 +50,10 @@ class BatchList:
 
     def __getitem__(self, index: int) -> Any:
         data = self.data[self.offsets[index] : self.offsets[index + 1]]
-        return _Unpickler(data, self.globals).load()
+        return _BatchUnpickler(data, self.globals).load()
 
 
-class _Pickler(pickle.Pickler):
+class _BatchPickler(pickle.Pickler):
     def __init__(self, data: bytearray) -> None:
         super().__init__(SimpleNamespace(write=data.extend), protocol=4)
         self.globals: dict[str, Any] = {}
@@ -71,13 +71,13 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-class _Unpickler(pickle.Unpickler):
+class _BatchUnpickler(pickle.Unpickler):
     def __init__(self, data: memoryview, known: dict[str, Any]) -> None:
         super().__init__(io.BytesIO(data))
         self._known = known
 
     def find_class(self, module: str, name: str) -> Any:
-        return lambda name: _find_global(name, self._known)  # A `_Pickler` refers to no other function directly.
+        return lambda name: _find_global(name, self._known)  # A `_BatchPickler` refers to no other function directly.
 
 
 def _find_global(name: str, known: dict[str, Any]) -> Any:

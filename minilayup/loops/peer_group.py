@@ -21,7 +21,7 @@ from ..gossip import make_worker_rng
 from ..host.process_state import LOOPBACK
 from ..methods.layup import LayUp
 from ..methods.serialization import serialize
-from ..runtime.gpu.streams import SideStreams, synchronize
+from ..runtime.gpu.streams import PooledSideStreams, synchronize
 from ..runtime.network.counter import SharedCounters
 from ..runtime.network.handshake import synchronize_ranks
 from ..runtime.network.liveness import Liveness
@@ -190,7 +190,7 @@ class PeerGroup:
         memory = Memory()
         exchange.begin(len(replica.layers), self.world_size, memory)
         exchange.join(replica, memory)
-        streams = SideStreams(in_order=exchange.in_order)
+        streams = PooledSideStreams(in_order=exchange.in_order)
         self.transport = cls(self.mesh, RealClock(), streams, exchange, writers=self.WRITERS, memory=memory)
         self.transport.replica = replica
         until.callback(self.transport.release)

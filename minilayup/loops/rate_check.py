@@ -32,7 +32,7 @@ Items = Iterator[tuple[int, Any]]
 OWN_STEPS = "so the schedule follows each rank's own number of steps instead of DDP's."
 
 
-class Report(NamedTuple):
+class ObservedRates(NamedTuple):
     """The scheduler steps and learning rates that one rank has observed in its loop's body.
 
     Attributes:
@@ -122,7 +122,7 @@ class RateCheck:
             self._stepped.append(type(scheduler).__name__)
 
     def report(self) -> tuple[Any, ...]:
-        """Return the fields of this rank's `Report`."""
+        """Return the fields of this rank's `ObservedRates`."""
         if not self._has_set_rates:
             return self._scheduler, b"", b""
         return self._scheduler, self._indices.tobytes(), self._rates.tobytes()
@@ -130,7 +130,7 @@ class RateCheck:
 
 def check_reports(fields: Iterable[tuple[Any, ...]]) -> None:
     """Raise `ArgumentError` if the ranks' results of `RateCheck.report` show a schedule in the loop's body."""
-    reports = list(map(Report._make, fields))
+    reports = list(map(ObservedRates._make, fields))
     for report in reports:
         if report.scheduler is not None:
             raise ArgumentError(
@@ -145,7 +145,7 @@ def check_reports(fields: Iterable[tuple[Any, ...]]) -> None:
         )
 
 
-def _counts_own_steps(reports: list[Report]) -> bool:
+def _counts_own_steps(reports: list[ObservedRates]) -> bool:
     """Return whether the ranks have gone through the same sequence of rates, each at its own pace."""
     histories = [array("q", report.rates) for report in reports]
     common = min(histories, key=len)

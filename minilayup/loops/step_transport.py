@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..runtime.gpu.streams import SideStreams, Streams, wait_for
+from ..runtime.gpu.streams import PooledSideStreams, Streams, wait_for
 from ..runtime.network.sockets import Frame, FrameType
 from ..runtime.network.transport import MeshTransport
 from ..weights.replica import Layer
@@ -19,8 +19,8 @@ EXPLOSION_RATIO = 1000  # Between the norms of a layer's merges and weights. Ran
 MAX_NORM = 1e19  # A larger norm can overflow float32, although the weights are finite.
 
 
-class ExclusiveStreams(SideStreams):
-    """`SideStreams` that admit one thread at a time on the CPU too. On a GPU, all threads share one stream."""
+class ExclusiveStreams(PooledSideStreams):
+    """`PooledSideStreams` that admit one thread at a time on the CPU too. On a GPU, all threads share one stream."""
 
     def __call__(self, worker: int, *devices: torch.device) -> AbstractContextManager[object]:
         return self._use_exclusively(*devices)

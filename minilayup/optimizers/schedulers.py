@@ -35,7 +35,7 @@ EXAMPLE = "a function that creates one, such as lambda optimizer, steps: CosineA
 Settings = list[list[Options]]  # The hyperparameters of one step, by optimizer and parameter group.
 
 
-class Timeline:
+class SchedulerTimeline:
     """The hyperparameters that schedulers set at each step. Any thread may ask for any step.
 
     Args:
@@ -67,11 +67,11 @@ class Timeline:
                 self._advance()
             return self._latest
 
-    def copy(self) -> Timeline:
+    def copy(self) -> SchedulerTimeline:
         """Return an equal timeline that has not computed any step yet."""
-        return Timeline(self._initial, self._total_steps)
+        return SchedulerTimeline(self._initial, self._total_steps)
 
-    def has_same_steps(self, other: Timeline) -> bool:
+    def has_same_steps(self, other: SchedulerTimeline) -> bool:
         """Return whether another timeline sets the same rates and momenta, within the run or its first steps."""
 
         def list_values(settings: Settings) -> list[Any]:
@@ -115,8 +115,8 @@ class Timeline:
         _remember(self._history, self._step, self._latest)
 
 
-def _load_timeline(schedulers: bytes, total_steps: int | None) -> Timeline:
-    return Timeline(pickle.loads(schedulers), total_steps)
+def _load_timeline(schedulers: bytes, total_steps: int | None) -> SchedulerTimeline:
+    return SchedulerTimeline(pickle.loads(schedulers), total_steps)
 
 
 def _remember(cache: dict[int, Any], step: int, value: Any) -> None:
@@ -147,7 +147,7 @@ class Scheduled(Rule):
     """
 
     rule: Rule
-    timeline: Timeline
+    timeline: SchedulerTimeline
     samples_per_step: int
     description: str
     _rules: dict[int, Rule] = field(default_factory=dict, init=False, compare=False)
@@ -209,7 +209,7 @@ def add_scheduler(rule: Rule, factory: Any, samples_per_step: int, total_steps: 
         blueprints = [Blueprint(Optimizer, {"defaults": options}, [options], {})]
 
     schedulers = [create_scheduler(factory, _create_empty(blueprint), total_steps) for blueprint in blueprints]
-    timeline = Timeline(schedulers, total_steps)
+    timeline = SchedulerTimeline(schedulers, total_steps)
 
     # Computing the first steps now reports most invalid rates before training.
     first_steps = map(timeline.get, range(min(total_steps or 1, HISTORY)))

@@ -37,7 +37,7 @@ def get_layout(state: dict[str, Any]) -> Any:
     return tree_map_only(Tensor, convert, state)
 
 
-class Entry(NamedTuple):
+class StateEntry(NamedTuple):
     """The storage of one value in a parameter's state, or of the whole state.
 
     Attributes:
@@ -51,10 +51,10 @@ class Entry(NamedTuple):
     key: Any
     header: list[float]
     data: Any
-    children: tuple[Entry, ...]
+    children: tuple[StateEntry, ...]
 
     @classmethod
-    def allocate(cls, layout: Any, memory: Memory, key: Any = "state") -> Entry:
+    def allocate(cls, layout: Any, memory: Memory, key: Any = "state") -> StateEntry:
         """Allocate an empty entry for a result of `get_layout`."""
         header = memory.floats(2)
         if isinstance(layout, TensorLayout):

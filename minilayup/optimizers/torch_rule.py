@@ -18,7 +18,7 @@ from ..weights.memory import Memory
 from ..weights.replica import Layer
 from .blueprint import Blueprint, Member
 from .describe import describe
-from .state import Entry, unpack_state
+from .state import StateEntry, unpack_state
 from .trial import Needs, check_splittable, find_needs, find_weight_copies
 
 
@@ -29,7 +29,7 @@ class Slot(NamedTuple):
     The slot therefore stores the *difference* between each copy and the weights, which a merge leaves valid.
     """
 
-    entry: Entry
+    entry: StateEntry
     name: str
     owner: int
     modifies_grad: bool
@@ -157,7 +157,7 @@ class TorchRule(Rule):
             self._needs[key] = needs
         needs = self._needs[key]
 
-        entry = Entry.allocate(needs.layout, memory)
+        entry = StateEntry.allocate(needs.layout, memory)
         slot = Slot(entry, name, owner, needs.modifies_grad, needs.replaces_state, needs.copies)
         if member.state and memory.fresh:
             slot.write(unpack_state(member.state, tensor, blueprint.groups[member.group]), tensor)

@@ -16,7 +16,7 @@ from ..host.process_state import RNG_LOCK
 from ..weights.memory import Memory
 from .blueprint import Blueprint, Member, cannot_split, get_attributes, get_options
 from .describe import describe
-from .state import Entry, get_layout, unpack_state
+from .state import StateEntry, get_layout, unpack_state
 
 GRADIENT_SCALES = (1.0, 1e3, 1e-3, 10.0, 0.1, 1.0)  # One per step. The range triggers clipping inside an optimizer.
 TRIAL_SIZE = 8  # Largest size of a dimension in `check_splittable`.
@@ -185,7 +185,7 @@ def _train_apart(blueprint: Blueprint, parameters: dict[Member, Tensor], grads: 
     """Train as a run does: with a new optimizer for each update, and with the state in `Memory`."""
     entries = {}
     for member, parameter in parameters.items():
-        entries[member] = Entry.allocate(find_needs(blueprint, member, parameter).layout, Memory())
+        entries[member] = StateEntry.allocate(find_needs(blueprint, member, parameter).layout, Memory())
         if member.state:
             entries[member].write(unpack_state(member.state, parameter, blueprint.groups[member.group]))
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ..core import gpu as core
 from ..weights.replica import Replica
-from .gpu.streams import SideStreams, Streams, get_device_module, record_completion
+from .gpu.streams import PooledSideStreams, Streams, get_device_module, record_completion
 from .scheduling.budget import Batch
 from .view import View
 
@@ -26,7 +26,7 @@ class Launches:
     def __init__(self) -> None:
         self._reports: dict[int, Callable[[], None]] = {}  # By thread index.
 
-    def add(self, view: GPUView, batch: Batch, loss: Callable[[], float]) -> None:
+    def add(self, view: TracedGPUView, batch: Batch, loss: Callable[[], float]) -> None:
         """Queue a batch that was launched on the GPU, and report the loss of the thread's previous batch.
 
         Args:
@@ -44,7 +44,7 @@ class Launches:
 
 
 class GPUState:
-    """The CUDA streams and pending losses that all `GPUView` objects of a run share.
+    """The CUDA streams and pending losses that all `TracedGPUView` objects of a run share.
 
     Args:
         in_order: Whether gossip sends must run in the order in which they were launched.
@@ -59,11 +59,11 @@ class GPUState:
     def __init__(self, in_order: bool = False) -> None:
         self.streams = Streams()
         self.launches = Launches()
-        self.side_streams = SideStreams(self.streams, in_order)
+        self.side_streams = PooledSideStreams(self.streams, in_order)
         self.views: WeakKeyDictionary[View, None] = WeakKeyDictionary()
 
 
-class GPUView(core.GPUView, View):
+class TracedGPUView(core.GPUView, View):
     """A `View` on a GPU: `minilayup.core.gpu.GPUView` runs its passes, and `Launches` reads its losses later.
 
     Args:

@@ -1,4 +1,4 @@
-"""A `GPUView` that replays the CUDA graphs of `minilayup.runtime.gpu.graphs` for the batches that fit them."""
+"""A `TracedGPUView` that replays the CUDA graphs of `minilayup.runtime.gpu.graphs` for the batches that fit them."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -11,7 +11,7 @@ from ..data.batches import get_signature, tensors
 from ..weights.hooks import Grads
 from ..weights.replica import Replica
 from .gpu.graphs import CapturedPasses
-from .gpu_view import GPUState, GPUView
+from .gpu_view import GPUState, TracedGPUView
 from .scheduling.budget import Batch
 
 SEED_STRIDE = 0x9E3779B97F4A7C15  # An odd number near 2**64 / φ, which keeps the batches of different seeds apart.
@@ -52,8 +52,8 @@ class GraphState:
         self.views.clear()
 
 
-class GraphView(GPUView):
-    """A `GPUView` that replays a batch's passes if the batch is like the captured one, and otherwise runs them eagerly.
+class GraphView(TracedGPUView):
+    """A `TracedGPUView` that replays the passes of a batch like the captured one, and runs other batches eagerly.
 
     Args:
         graphs: The run's captured passes.

@@ -33,7 +33,7 @@ from .comm.transport import Transport
 from .costs import HostCosts
 from .model_state.tracking import ModelStates
 from .scheduling.budget import Batch, Budget, find_next_evaluation
-from .scheduling.queues import Queue
+from .scheduling.queues import ClockQueue
 from .scheduling.threads import Clock
 from .scheduling.trace import Trace
 from .traits import Traits
@@ -306,7 +306,7 @@ class Run:
         """Return the worker's RNG for peer selection and message loss."""
         return self._rngs[worker]
 
-    def queue(self, producers: int = 1) -> Queue[Any]:
+    def queue(self, producers: int = 1) -> ClockQueue[Any]:
         """Create a queue between threads, which ends once each of its ``producers`` has closed it."""
         return self.clock.queue(producers)
 

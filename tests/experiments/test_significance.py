@@ -9,7 +9,7 @@ import pytest
 from scipy import stats
 
 from minilayup.experiments.race.runner import SEEDS
-from minilayup.experiments.significance import PairedTest, Verdict
+from minilayup.experiments.significance import MethodVerdict, PairedTest
 
 NOTEBOOK = Path(__file__).parents[2] / "notebooks" / "quick_gpu_experiment.ipynb"
 NOISE = 0.15  # The standard deviation of the log time to the target, in a race on two cores.
@@ -123,4 +123,4 @@ def test_stated_number_of_seeds_detects_the_lead_about_two_times_in_three(method
     ],
 )
 def test_verdict_strings_match_earlier_releases(by_time: bool, p_value: float | None, text: str) -> None:
-    assert str(Verdict(by_time, p_value)) == text
+    assert str(MethodVerdict(by_time, p_value)) == text

@@ -14,7 +14,7 @@ from gpus import ONE_GPU, OPTIONS, TWO_GPUS, gpu, placements, simulated_only, sm
 import minilayup as lu
 from minilayup.gossip import Average, PushSum
 from minilayup.runtime.gpu import streams
-from minilayup.runtime.gpu_view import GPUState, GPUView, Launches
+from minilayup.runtime.gpu_view import GPUState, Launches, TracedGPUView
 from minilayup.runtime.network.transport import MeshTransport
 from minilayup.runtime.scheduling.clocks import RealClock
 from minilayup.trainer.engines import in_process
@@ -49,7 +49,7 @@ def test_without_wait_stream_a_pass_races_with_its_batch(races, monkeypatch):
 def test_without_record_stream_batch_memory_is_reused_too_early(races, monkeypatch):
     def count_reuse_hazards():
         replica = Replica(torch.nn.Linear(1, 1, bias=False), device=ONE_GPU[0])
-        view = GPUView(GPUState(), replica, lambda module, data: module(data).sum(), lambda *args: None)
+        view = TracedGPUView(GPUState(), replica, lambda module, data: module(data).sum(), lambda *args: None)
         batch = torch.ones(100, device=view.device)
         with gpu.stream(view.stream):
             view.stream.wait_stream(gpu.default_stream(view.device))
@@ -59,7 +59,7 @@ def test_without_record_stream_batch_memory_is_reused_too_early(races, monkeypat
         return count_races(races, "memory: ")
 
     assert count_reuse_hazards() == 0
-    monkeypatch.setattr(GPUView, "_to_device", lambda self, tensor: tensor)
+    monkeypatch.setattr(TracedGPUView, "_to_device", lambda self, tensor: tensor)
     assert count_reuse_hazards() > 0
 
 
@@ -146,7 +146,7 @@ def test_remote_send_leaves_the_gpu_wait_to_the_mesh(races):
     replica = Replica(torch.nn.Linear(4, 3), device=ONE_GPU[0], memory=memory)
     rule = Average()
     rule.begin(1, 2, memory)
-    transport = MeshTransport(mesh, RealClock(), streams.SideStreams(), rule, 2, memory)
+    transport = MeshTransport(mesh, RealClock(), streams.PooledSideStreams(), rule, 2, memory)
     transport.replica = replica
     torch.accelerator.synchronize(ONE_GPU[0])
     before = gpu.found()["waits"]

@@ -19,7 +19,7 @@ from torch_pretend import timing
 import minilayup as lu
 from minilayup.gossip import EXCHANGES
 from minilayup.loops import step_mode, step_transport
-from minilayup.runtime.gpu.streams import SideStreams, _get_cached_stream
+from minilayup.runtime.gpu.streams import PooledSideStreams, _get_cached_stream
 from tests.loops.common import assert_same_weights, make_batches, make_twins, train
 from tests.loops.test_step_shared_memory import make_counter, raise_own_weights, train_own_model
 
@@ -72,7 +72,7 @@ def test_ranks_in_turns_match_the_cpu_and_nothing_races(exchange, races):
 @pytest.mark.parametrize("control", ["merges on arrival", "separate streams", "no wait for the stream"])
 def test_detector_finds_races_without_each_precaution(control, exchange, races, monkeypatch):
     if control == "separate streams":
-        monkeypatch.setattr(step_transport, "ExclusiveStreams", lambda *args, **kwargs: SideStreams())
+        monkeypatch.setattr(step_transport, "ExclusiveStreams", lambda *args, **kwargs: PooledSideStreams())
     if control == "no wait for the stream":
         monkeypatch.setattr(step_transport, "wait_for", lambda streams, device: None)
     if control != "merges on arrival":

@@ -10,7 +10,7 @@ from gpus import gpu, real_only
 from torch import nn
 
 import minilayup as lu
-from minilayup.runtime.gpu.streams import SideStreams
+from minilayup.runtime.gpu.streams import PooledSideStreams
 
 MIN_OVERLAP = 0.3  # fraction of the less busy stream's kernel time
 
@@ -101,7 +101,7 @@ def test_kernels_of_two_views_overlap(device, note, tmp_path):
 
 def test_side_stream_work_is_ordered_between_batches(device):
     device = torch.device(device)
-    side_streams = SideStreams()
+    side_streams = PooledSideStreams()
     worker_stream = gpu.Stream(device)
     local = torch.zeros(1_000_000, device=device)
     peer = torch.zeros(1_000_000, device=device)

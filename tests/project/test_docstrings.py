@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import minilayup as lu
 from tests.project.test_imports import FILES
 
-FRAGMENTS = {"runtime.gpu.streams:SideStreams"}  # An internal class, whose example only outlines a use.
+FRAGMENTS = {"runtime.gpu.streams:PooledSideStreams"}  # An internal class, whose example only outlines a use.
 BLOCK = re.compile(r"^(?:Example)?::\n((?:\n|    .*\n?)+)", re.MULTILINE)
 
 

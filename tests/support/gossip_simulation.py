@@ -10,7 +10,7 @@ from minilayup.gossip import EXCHANGES
 from minilayup.runtime.comm.inbox import Inbox
 from minilayup.runtime.comm.links import as_network
 from minilayup.runtime.comm.transport import LinkTransport
-from minilayup.runtime.gpu.streams import SideStreams
+from minilayup.runtime.gpu.streams import PooledSideStreams
 from minilayup.runtime.scheduling.clocks import VirtualClock
 from minilayup.runtime.scheduling.threads import Program
 from minilayup.topology import peers_of
@@ -74,7 +74,9 @@ class GossipSimulation:
     def connect(self, link):
         """Send all further messages over a new, idle network."""
         network = as_network(self.clock, link)
-        self.transport = LinkTransport(self.clock, SideStreams(), network, self.exchange, self.workers + 1, Memory())
+        self.transport = LinkTransport(
+            self.clock, PooledSideStreams(), network, self.exchange, self.workers + 1, Memory()
+        )
 
     def flat(self, k):
         """Stack all workers' weights of layer k, shape [worker, elements]."""

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...experiments.benchmarks.plain_loop import WORKLOADS, Workload, time_plain_loop, train_workload
+from ...experiments.benchmarks.plain_loop import WORKLOADS, TimedWorkload, time_plain_loop, train_workload
 from ...methods import Method
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.gpu.streams import get_device_module
@@ -23,7 +23,7 @@ SIMULATED_WORKLOAD = replace(WORKLOADS["cnn"], batch_size=8, steps=18)  # ResNet
 PARTS = 3  # The first third of a run is its warm-up, in which DDP, NCCL and peer access set themselves up.
 
 
-def select_workload(devices: list[str]) -> Workload:
+def select_workload(devices: list[str]) -> TimedWorkload:
     """Return the model and the run length for these devices."""
     return SIMULATED_WORKLOAD if is_simulated(devices) else WORKLOAD
 

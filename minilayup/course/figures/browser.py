@@ -15,7 +15,7 @@ from uuid import uuid4
 
 from ...errors import ArgumentError
 from ..bundled import shipped_notebooks
-from .saved import Snapshot
+from .saved import StaticOutput
 
 FOLDER = Path(__file__).parent
 IMPORT = re.compile(r'^import (\{[^}]*\}|\w+) from "\./(\w+)\.js";$', re.MULTILINE)
@@ -126,10 +126,10 @@ class Living:
     def __repr__(self) -> str:
         return self.snapshot().description
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> StaticOutput:
         """Return the preview, which ignores `state` and does not reveal the prediction's answer."""
         summary = (type(self).__doc__ or type(self).__name__).partition("\n")[0]
-        return Snapshot(_read_preview(self.module), vars(type(self)).get("placeholder", summary), PREVIEW_WIDTH)
+        return StaticOutput(_read_preview(self.module), vars(type(self)).get("placeholder", summary), PREVIEW_WIDTH)
 
     def page(self) -> str:
         """Return the figure as a self-contained HTML fragment."""

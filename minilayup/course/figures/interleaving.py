@@ -17,7 +17,7 @@ class Interleaving(Living):
     module = "interleaving"
 
 
-class Step(NamedTuple):
+class ThreadStep(NamedTuple):
     """One operation of a thread and the shared state after it.
 
     Attributes:
@@ -37,7 +37,7 @@ class Step(NamedTuple):
     lost: int
 
 
-def interleave(moves: str, write: str) -> list[Step]:
+def interleave(moves: str, write: str) -> list[ThreadStep]:
     """Simulate threads A and B updating one shared weight in a given order.
 
     Args:
@@ -69,5 +69,5 @@ def interleave(moves: str, write: str) -> list[Step]:
             w -= ETA * read_w
             version += 1
             kept |= {update}
-        steps.append(Step(kind, update, w, staleness, kept, lost=version - len(kept)))
+        steps.append(ThreadStep(kind, update, w, staleness, kept, lost=version - len(kept)))
     return steps

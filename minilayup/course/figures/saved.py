@@ -32,7 +32,7 @@ STYLE = """<style>
 </style>"""
 
 
-class Snapshot(NamedTuple):
+class StaticOutput(NamedTuple):
     """A static view of an interactive output.
 
     Attributes:
@@ -52,9 +52,9 @@ class Snapshot(NamedTuple):
         return f"{format_image(self.png, self.description, self.width)}<p>{html.escape(note)}</p>"
 
 
-def take_snapshot(canvas: Canvas, description: str) -> Snapshot:
-    """Render a Matplotlib figure as a `Snapshot`."""
-    return Snapshot(render_png(canvas), description, get_pixel_width(canvas))
+def take_snapshot(canvas: Canvas, description: str) -> StaticOutput:
+    """Render a Matplotlib figure as a `StaticOutput`."""
+    return StaticOutput(render_png(canvas), description, get_pixel_width(canvas))
 
 
 class SavedDisplay:
@@ -77,12 +77,12 @@ class SavedDisplay:
         display({WIDGET_TYPE: view, "text/html": "", "text/plain": ""}, raw=True)
         self._widget = widget
         self._version = 0  # Of the style sheet.
-        self._snapshot = Snapshot(None, "Run the cell to display this interactive figure.", width=0)
+        self._snapshot = StaticOutput(None, "Run the cell to display this interactive figure.", width=0)
         self._lock = threading.Lock()  # A kernel may handle a widget's messages while it runs a cell.
         self._handle = display(self._create_bundle(), raw=True, display_id=True)
         widget.observe(self._on_view, "_view_count")
 
-    def update(self, snapshot: Snapshot) -> None:
+    def update(self, snapshot: StaticOutput) -> None:
         """Replace the snapshot that the notebook saves."""
         with self._lock:
             self._snapshot = snapshot

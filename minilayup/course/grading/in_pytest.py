@@ -11,7 +11,7 @@ import sys
 import pytest
 
 
-class Recorder:
+class ResultPlugin:
     """A pytest plugin that writes each test's name and its error, which is "" if the test has passed."""
 
     def __init__(self, descriptor: int) -> None:
@@ -33,4 +33,4 @@ class Recorder:
 
 
 if __name__ == "__main__":
-    sys.exit(pytest.main(["--capture=no", *sys.argv[2:]], plugins=[Recorder(int(sys.argv[1]))]))
+    sys.exit(pytest.main(["--capture=no", *sys.argv[2:]], plugins=[ResultPlugin(int(sys.argv[1]))]))

@@ -118,7 +118,7 @@ def _batches(steps: int) -> list[Tensor]:
     return [torch.randn(7, dtype=torch.float64, generator=generator) for _ in range(steps)]
 
 
-def _trajectory(train: Train, case: _Case) -> list[Tensor]:
+def _trajectory(train: Train, case: _SGDCase) -> list[Tensor]:
     """Return the initial weights, and those after each step of a training loop.
 
     Each step count has a separate run, so that it does not matter how often the loop evaluates the loss.
@@ -161,7 +161,7 @@ def _simulate(
     return trajectory
 
 
-class _Case(NamedTuple):
+class _SGDCase(NamedTuple):
     """A test case of exercise 01.2: SGD settings, and the mistakes that they expose as arguments of `_simulate`."""
 
     name: str
@@ -172,7 +172,7 @@ class _Case(NamedTuple):
 
 
 CASES = [
-    _Case(
+    _SGDCase(
         name="without momentum and weight decay",
         steps=3,
         momentum=0.0,
@@ -195,7 +195,7 @@ CASES = [
             ),
         ],
     ),
-    _Case(
+    _SGDCase(
         name="with weight decay only",
         steps=3,
         momentum=0.0,
@@ -213,7 +213,7 @@ CASES = [
             ),
         ],
     ),
-    _Case(
+    _SGDCase(
         name="with momentum only",
         steps=4,
         momentum=0.9,
@@ -237,7 +237,7 @@ CASES = [
             ),
         ],
     ),
-    _Case(
+    _SGDCase(
         name="with momentum and weight decay",
         steps=4,
         momentum=0.9,
@@ -267,7 +267,7 @@ def _check_sgd(answer: Any) -> str:
     return "the same weights after every step"
 
 
-def _diagnose_trajectory(actual: list[Tensor], case: _Case) -> None:
+def _diagnose_trajectory(actual: list[Tensor], case: _SGDCase) -> None:
     """Raise `Problem` for the first step at which a trajectory differs from that of SGD."""
     simulate = partial(_simulate, case.steps, momentum=case.momentum, weight_decay=case.weight_decay)
     reference = simulate()

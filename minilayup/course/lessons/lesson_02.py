@@ -176,7 +176,7 @@ def _make_batches(sizes: Sizes, dtype: torch.dtype = torch.float64) -> list[list
         return [[(torch.randn(size, 5).to(dtype), torch.randint(4, (size,))) for size in step] for step in sizes]
 
 
-def _train(worker: Worker, case: _Case, dtype: torch.dtype) -> tuple[list[nn.Module], Any]:
+def _train(worker: Worker, case: _AveragingCase, dtype: torch.dtype) -> tuple[list[nn.Module], Any]:
     """Run a student's worker function on the virtual clock, where a backward pass takes one second.
 
     Args:
@@ -238,7 +238,7 @@ def _train_reference(weigh: Callable[[Tensor], Tensor], sizes: Sizes) -> nn.Modu
     return model
 
 
-class _Case(NamedTuple):
+class _AveragingCase(NamedTuple):
     """A test case of exercise 02.2.
 
     Attributes:
@@ -274,39 +274,39 @@ WRONG_REDUCTIONS = [
     ),
 ]
 CASES = [
-    _Case(
+    _AveragingCase(
         sizes=[(4, 4, 4)],
         delays=NO_DELAYS,
         name="three workers, equal batch sizes, one step",
         hint="Follow the values from board to each worker's update, which needs the mean over all 12 samples. Note "
         "that the other workers see an operation in place on a tensor in board.",
     ),
-    _Case(
+    _AveragingCase(
         sizes=[(2, 4, 7)],
         delays=NO_DELAYS,
         name="batches of 2, 4 and 7 samples",
         hint="What coefficient does each sample's gradient have in your update, and what in the mean over 13 samples?",
     ),
-    _Case(
+    _AveragingCase(
         sizes=[(4, 4, 4)] * 3,
         delays=NO_DELAYS,
         name="three steps",
         hint="A single step is correct. Follow the gradients and board from the end of one step into the next.",
     ),
-    _Case(
+    _AveragingCase(
         sizes=[(4, 4, 4)] * 3,
         delays=(2.5, 0.0, 0.0),
         name="worker 0 leaves the barrier 2.5 s after the others",
         hint="Without the delay, the weights are correct. What can the others read during the delay, and what can "
         "they overwrite in their next step?",
     ),
-    _Case(
+    _AveragingCase(
         sizes=[(3, 1, 5), (3, 6, 2), (1, 2, 2)],
         delays=NO_DELAYS,
         name="batch sizes that change from step to step",
         hint="A single step with unequal batches is correct. Which sizes enter the coefficients of the second step?",
     ),
-    _Case(
+    _AveragingCase(
         sizes=[(3, 1, 5, 2), (2, 6, 1, 4), (7, 2, 3, 3), (1, 4, 2, 1)],
         delays=(0.0, 3.5, 1.5, 0.5),
         name="four workers with changing batch sizes and different delays",
@@ -337,7 +337,7 @@ def _check_worker(answer: Any) -> str:
     return f"the same weights as with the global batch in all {len(CASES)} test cases"
 
 
-def _diagnose_worker(worker: Worker, case: _Case, dtype: torch.dtype) -> None:
+def _diagnose_worker(worker: Worker, case: _AveragingCase, dtype: torch.dtype) -> None:
     """Raise `Problem` if a student's worker function fails a test case in the given precision."""
     replicas, barrier_calls = _train(worker, case, dtype)
     if len(set(barrier_calls)) > 1:

@@ -74,7 +74,7 @@ REAL_WAIT_HINT = "The check runs on the virtual clock, which cannot schedule it.
 MAX_LINES = 20_000  # The student's lines per worker and schedule. A correct answer needs a few hundred.
 
 
-class Outcome(NamedTuple):
+class ScheduleOutcome(NamedTuple):
     """The result of one schedule. An update of a pair counts as two updates, one per number.
 
     Attributes:
@@ -90,7 +90,7 @@ class Outcome(NamedTuple):
     seconds: float
 
 
-def run_schedule(update: Update, pairs: Sequence[Sequence[Sequence[int]]], seed: int | None) -> Outcome:
+def run_schedule(update: Update, pairs: Sequence[Sequence[Sequence[int]]], seed: int | None) -> ScheduleOutcome:
     """Let workers update pairs of shared numbers with a student's function, and raise `Problem` if they cannot finish.
 
     Args:
@@ -140,7 +140,7 @@ def run_schedule(update: Update, pairs: Sequence[Sequence[Sequence[int]]], seed:
 
     touched = [k for updates in pairs for pair in updates for k in pair]
     lost = sum(abs(number + touched.count(k)) for k, number in enumerate(numbers))  # Each surviving update subtracts 1.
-    return Outcome(len(touched), lost, numbers.stale, clock.ended)
+    return ScheduleOutcome(len(touched), lost, numbers.stale, clock.ended)
 
 
 def _require_unowned(real_locks: dict[str, Any]) -> None:

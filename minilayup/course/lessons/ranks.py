@@ -19,7 +19,7 @@ from ...host.code_pickler import FunctionPickler
 from ...loops.launch import launch
 
 
-class _Pickler(FunctionPickler):
+class _FileNamePickler(FunctionPickler):
     """A pickler that keeps the file names of code objects. cloudpickle drops them, but tracebacks need them."""
 
     def reducer_override(self, obj: Any) -> Any:
@@ -62,7 +62,7 @@ def serialize(function: Callable[..., object]) -> bytes:
     """
     file = io.BytesIO()
     try:
-        _Pickler(file).dump(function)
+        _FileNamePickler(file).dump(function)
     except Exception as error:
         raise ArgumentError(
             f"The function cannot be copied to another process ({error}). Create that object inside the function."

@@ -34,7 +34,7 @@ MAX_QUERIES = 10  # The host's time does not pass, so a loop that polls would ne
 HOST_READS = ("item", "tolist", "numpy", "__bool__", "__float__", "__format__", "__int__", "__repr__")
 
 
-class Progress(NamedTuple):
+class GPUProgress(NamedTuple):
     """A point in the GPU's work.
 
     Attributes:
@@ -45,12 +45,12 @@ class Progress(NamedTuple):
     counts: Counter[int]
     ms: float
 
-    def join(self, other: Progress) -> Progress:
+    def join(self, other: GPUProgress) -> GPUProgress:
         """Return the earliest point that follows both."""
-        return Progress(self.counts | other.counts, max(self.ms, other.ms))  # The union keeps the larger counts.
+        return GPUProgress(self.counts | other.counts, max(self.ms, other.ms))  # The union keeps the larger counts.
 
 
-START = Progress(Counter(), 0.0)
+START = GPUProgress(Counter(), 0.0)
 
 
 class Operation(NamedTuple):
@@ -64,9 +64,9 @@ class Operation(NamedTuple):
 
     name: str
     stream: int
-    done: Progress
+    done: GPUProgress
 
-    def precedes(self, point: Progress) -> bool:
+    def precedes(self, point: GPUProgress) -> bool:
         """Return whether the operation is guaranteed to have completed at ``point``."""
         return self.done.counts <= point.counts
 
@@ -74,7 +74,7 @@ class Operation(NamedTuple):
         return f"{self.name} on {f'side stream {self.stream}' if self.stream else 'the default stream'}"
 
 
-class Problem(NamedTuple):
+class Hazard(NamedTuple):
     """A race, or a call that blocks the host.
 
     Attributes:
@@ -229,7 +229,7 @@ class StreamModel(TorchFunctionMode):
         self.streams: list[Stream] = []
         self.host = START
         self.operations: list[Operation] = []
-        self.problems: list[Problem] = []
+        self.problems: list[Hazard] = []
         self.blocks: WeakSet[_Block] = WeakSet()
         self.pool: list[Stream] = []
         self._current = Stream(self)
@@ -315,7 +315,7 @@ class StreamModel(TorchFunctionMode):
         if is_copy:
             end = max(end, self._copies_end_ms + ms)
             self._copies_end_ms = end
-        stream.progress = Progress(ready.counts + Counter([stream.index]), end)
+        stream.progress = GPUProgress(ready.counts + Counter([stream.index]), end)
         operation = Operation(name, stream.index, stream.progress)
         self.operations.append(operation)
         if has_workspace:
@@ -335,14 +335,14 @@ class StreamModel(TorchFunctionMode):
     def _report_race(self, kind: str, operation: Operation, earlier: Sequence[Operation], message: str) -> None:
         for other in earlier:
             if not other.precedes(operation.done):
-                self.problems.append(Problem(kind, f"race: {operation} {message.format(other)}", locate_line()))
+                self.problems.append(Hazard(kind, f"race: {operation} {message.format(other)}", locate_line()))
                 return
 
-    def block_host(self, until: Progress, kind: str, description: str) -> None:
+    def block_host(self, until: GPUProgress, kind: str, description: str) -> None:
         """Make the host wait for the GPU, and report it."""
         self._count_call()
         self.host = self.host.join(until)
-        self.problems.append(Problem(kind, description, locate_line()))
+        self.problems.append(Hazard(kind, description, locate_line()))
 
     def _count_call(self) -> None:
         self._calls += 1

@@ -32,7 +32,7 @@ EXPECTED = "on both ranks, the weights that DistributedDataParallel computes fro
 Batch = tuple[Tensor, Tensor]
 
 
-class _Case(NamedTuple):
+class _AllReduceCase(NamedTuple):
     """A test case of exercise 02.4.
 
     Attributes:
@@ -51,7 +51,7 @@ class _Case(NamedTuple):
 
 
 CASES = [
-    _Case(
+    _AllReduceCase(
         name="one step from equal weights",
         steps=1,
         seeds=(0, 0),
@@ -98,7 +98,7 @@ CASES = [
         ],
         hint="Follow one parameter through a step: local gradient, sum over the ranks, mean, update.",
     ),
-    _Case(
+    _AllReduceCase(
         name="three steps from equal weights",
         steps=3,
         seeds=(0, 0),
@@ -112,7 +112,7 @@ CASES = [
         ],
         hint="A single step is correct. Does every step use its own batch, and does anything carry over between steps?",
     ),
-    _Case(
+    _AllReduceCase(
         name="three steps from different initial weights",
         steps=3,
         seeds=(0, 1),
@@ -174,7 +174,7 @@ def _check_function(answer: Any) -> None:
         )
 
 
-def _diagnose(case: _Case, replicas: Sequence[Tensor]) -> None:
+def _diagnose(case: _AllReduceCase, replicas: Sequence[Tensor]) -> None:
     """Raise `Problem` if the ranks' final weights differ from those of DistributedDataParallel."""
     reference, _ = _simulate(case)
     if all(is_close(weights, reference) for weights in replicas):
@@ -214,7 +214,7 @@ def _flatten_weights(model: nn.Module) -> Tensor:
 
 @torch.enable_grad()
 def _simulate(
-    case: _Case,
+    case: _AllReduceCase,
     mixing: Sequence[tuple[float, float]] = ((0.5, 0.5), (0.5, 0.5)),
     sources: tuple[int, int] = (0, 0),
     accumulates: bool = False,

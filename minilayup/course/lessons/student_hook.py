@@ -86,7 +86,7 @@ def _train(
     return model, any(delays)
 
 
-class _Case(NamedTuple):
+class _HookCase(NamedTuple):
     """A test case: the arguments of `_train`, and a hint that points to what it adds to the earlier cases."""
 
     tied: bool
@@ -97,28 +97,28 @@ class _Case(NamedTuple):
 
 
 CASES = [
-    _Case(
+    _HookCase(
         tied=False,
         batches=1,
         parts=1,
         name="a single step",
         hint="In the first step, a hook must add -lr times its own parameter's gradient. What does yours add?",
     ),
-    _Case(
+    _HookCase(
         tied=False,
         batches=4,
         parts=1,
         name="four batches",
         hint="The first step is correct. Follow whatever your hook keeps between calls into the later batches.",
     ),
-    _Case(
+    _HookCase(
         tied=True,
         batches=4,
         parts=1,
         name="a tied weight",
         hint="Here, two modules share one parameter. How many hooks does it get, and how often is it updated?",
     ),
-    _Case(
+    _HookCase(
         tied=False,
         batches=2,
         parts=3,
@@ -126,7 +126,7 @@ CASES = [
         hint="With parts=1, the weights are correct. Follow one parameter through six backward() calls: what is in "
         "its .grad, when is it updated, and by how much?",
     ),
-    _Case(
+    _HookCase(
         tied=True,
         batches=3,
         parts=5,
@@ -160,7 +160,7 @@ def check_momentum_hook(answer: Any) -> str:
     return _check_hooks(lambda model, lr, parts: answer(model, lr, MOMENTUM), cases, MOMENTUM)
 
 
-def _check_hooks(install: Install, cases: list[_Case], momentum: float) -> str:
+def _check_hooks(install: Install, cases: list[_HookCase], momentum: float) -> str:
     """Raise `Problem` at the first test case that a student's hooks fail, or describe their success."""
     for case in cases:
         with in_case(case.name):
@@ -168,7 +168,7 @@ def _check_hooks(install: Install, cases: list[_Case], momentum: float) -> str:
     return f"the weights of torch.optim.SGD in all {len(cases)} test cases, and no gradient outlives its hook"
 
 
-def _diagnose(install: Install, case: _Case, momentum: float) -> None:
+def _diagnose(install: Install, case: _HookCase, momentum: float) -> None:
     """Raise `Problem` if a student's hooks differ from SGD with this momentum, or apply or free a gradient late."""
 
     def matches_sgd(batches: int, momentum: float) -> bool:

@@ -101,7 +101,7 @@ class _Pass:
     is_last: bool = False
 
 
-class Trial:
+class ObservedCall:
     """One call of the student's function, and what the check observed.
 
     Args:
@@ -270,11 +270,11 @@ class Trial:
                 self.in_flight.pop(batch, None)
 
 
-def _run_trial(answer: Callable[..., Any], case: Case, sites: set[Hashable]) -> Trial:
+def _run_trial(answer: Callable[..., Any], case: Case, sites: set[Hashable]) -> ObservedCall:
     """Run a case until it discovers no further call site, so that every forward pass of training has been paused."""
     while True:
         known = len(sites)
-        trial = Trial(case, sites)
+        trial = ObservedCall(case, sites)
         trial.run(answer)
         if not sites:  # No loss reached another thread. Treating all passes as training shows why.
             others = [forward for forward in trial.evaluations if forward.thread is not trial.caller]
@@ -283,7 +283,7 @@ def _run_trial(answer: Callable[..., Any], case: Case, sites: set[Hashable]) -> 
             return trial
 
 
-def _require_decoupling(trial: Trial) -> None:
+def _require_decoupling(trial: ObservedCall) -> None:
     """Raise `Problem` unless F threads run the forward passes and B other threads run the backward passes."""
     forward, backward, _ = trial.case
     if not trial.started:
@@ -317,7 +317,7 @@ def _require_decoupling(trial: Trial) -> None:
             )
 
 
-def _require_bound(trial: Trial) -> None:
+def _require_bound(trial: ObservedCall) -> None:
     """Raise `Problem` unless the number of batches in flight reaches F + B + slack and never exceeds it."""
     limit = sum(trial.case)
     if trial.peak_in_flight > limit:
@@ -335,7 +335,7 @@ def _require_bound(trial: Trial) -> None:
         )
 
 
-def _require_shutdown(trial: Trial) -> None:
+def _require_shutdown(trial: ObservedCall) -> None:
     """Raise `Problem` unless every batch was trained and every thread ended before the function returned."""
     done = len(set(trial.finished))
     if trial.finished_at_return is not None and trial.finished_at_return < len(trial.finished):
@@ -372,7 +372,7 @@ def _require_shutdown(trial: Trial) -> None:
         )
 
 
-def _require_updates(trial: Trial) -> None:
+def _require_updates(trial: ObservedCall) -> None:
     """Raise `Problem` unless each gradient was applied to the shared model once, during its backward pass."""
     steps = torch.stack(list(trial.model.parameters())).detach() / (-LR * _GRADIENT)  # [layer, batch]. Should be 1.
     applied = steps[steps != 0]

@@ -9,7 +9,7 @@ from ... import rules
 from ...methods import DDP, LayUp, Method
 from ...runtime.network.rendezvous import Ranks
 from ...task import Task
-from .network import Network
+from .network import VirtualNetwork
 from .timing import LR, BenchmarkResult, make_task, ratios, train_steps
 
 NODES = 3
@@ -24,7 +24,7 @@ def measure_multinode(pairs: int) -> BenchmarkResult:
     Sending the MLP's 1.3 MB gradient takes longer than computing it.
     """
     command = [sys.executable, "-m", __name__, json.dumps([min(pairs, 5), *BATCHES])]
-    with Network(MBITS) as network:
+    with VirtualNetwork(MBITS) as network:
         for rank in range(NODES):
             ranks = Ranks(rank, NODES, local=0, here=1, address=network.address(0), port=29500)
             network.start(command, {**os.environ, **ranks.environment()})

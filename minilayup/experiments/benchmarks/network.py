@@ -22,10 +22,10 @@ class NoNetwork(Unavailable):
     """The error raised when this machine cannot create a simulated network."""
 
 
-class Network(ExitStack):
+class VirtualNetwork(ExitStack):
     """A virtual switch and its hosts. Host k has the address ``10.0.0.<k + 1>``.
 
-    Use it as ``with Network() as network: host = network.start(["hostname"])``. All hosts are killed on exit.
+    Use it as ``with VirtualNetwork() as network: host = network.start(["hostname"])``. All hosts are killed on exit.
 
     Args:
         mbits: Bandwidth of each link in each direction, in Mbit/s. Unlimited by default.

@@ -24,7 +24,7 @@ MAX_PAIRS = 5  # Each timing takes seconds.
 
 
 @dataclass(frozen=True)
-class Workload:
+class TimedWorkload:
     """A model with its optimizer ("AdamW" or "momentum"), batch size and number of steps per timing."""
 
     model: Callable[[], nn.Module]
@@ -41,10 +41,10 @@ class Workload:
 
 
 WORKLOADS = {
-    "mlp": Workload(models.mlp, "AdamW", batch_size=64, steps=300),
-    "cnn": Workload(models.cnn, "momentum", batch_size=64, steps=150),
-    "resnet18": Workload(models.resnet18, "momentum", batch_size=8, steps=12),
-    "gpt": Workload(models.gpt, "AdamW", batch_size=8, steps=16),
+    "mlp": TimedWorkload(models.mlp, "AdamW", batch_size=64, steps=300),
+    "cnn": TimedWorkload(models.cnn, "momentum", batch_size=64, steps=150),
+    "resnet18": TimedWorkload(models.resnet18, "momentum", batch_size=8, steps=12),
+    "gpt": TimedWorkload(models.gpt, "AdamW", batch_size=8, steps=16),
 }
 
 # For each optimizer: PyTorch's class, the equivalent rule, and the arguments of both.
@@ -55,7 +55,7 @@ OPTIMIZERS = {
 
 
 @preserve_torch_state()
-def time_plain_loop(task: Task, workload: Workload, *, threads: int, device: str = "cpu") -> float:
+def time_plain_loop(task: Task, workload: TimedWorkload, *, threads: int, device: str = "cpu") -> float:
     """Return the wall-clock seconds of a standard training loop with ``threads`` intra-op threads."""
     torch.set_num_threads(threads)
     model = task.model().to(device)
@@ -72,7 +72,7 @@ def time_plain_loop(task: Task, workload: Workload, *, threads: int, device: str
     return time.perf_counter() - start
 
 
-def train_workload(task: Task, workload: Workload, method: Method, evaluations: int = 1, **options: Any) -> Result:
+def train_workload(task: Task, workload: TimedWorkload, method: Method, evaluations: int = 1, **options: Any) -> Result:
     """Train a workload. ``options`` are passed to `train`, whose defaults include tracing."""
     _, rule_class, arguments = OPTIMIZERS[workload.optimizer]
     samples = workload.steps * workload.batch_size
@@ -88,13 +88,13 @@ def train_workload(task: Task, workload: Workload, method: Method, evaluations: 
     )
 
 
-def time_training(task: Task, workload: Workload, *, method: Method, engine: str) -> float:
+def time_training(task: Task, workload: TimedWorkload, *, method: Method, engine: str) -> float:
     """Return `Result.seconds` of a run on the CPU."""
     return train_workload(task, workload, method=method, engine=engine).seconds
 
 
 def measure_speedups(
-    workload: Workload, runs: dict[str, tuple[Method, str]], *, threads: int, pairs: int
+    workload: TimedWorkload, runs: dict[str, tuple[Method, str]], *, threads: int, pairs: int
 ) -> dict[str, list[float]]:
     """Time a plain loop and each ``(method, engine)`` in turns, and return their throughputs relative to the loop."""
     task = workload.make_task()

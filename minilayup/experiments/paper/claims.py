@@ -11,7 +11,7 @@ NOT_TESTABLE = "not testable here"
 
 
 @dataclass(frozen=True)
-class Claim:
+class PublishedClaim:
     """A published claim.
 
     Attributes:
@@ -28,7 +28,7 @@ class Claim:
 
 
 @dataclass(frozen=True)
-class Row:
+class ClaimRow:
     """One test of a claim.
 
     Attributes:
@@ -59,26 +59,32 @@ _V3 = "GPUs; CIFAR-10, CIFAR-100 and IMDb"
 _V1 = "3 GPUs; ResNet-18 and ResNet-50 on CIFAR and ImageNet; an LSTM"
 
 CLAIMS = {
-    "synchronous": Claim("LayUp is up to 32% faster than synchronous data parallelism", "v4", _V4, 1.32),
-    "busy": Claim("LayUp has a higher model FLOPs utilization (MFU)", "v4", _V4),
-    "efficient": Claim("LayUp is up to 27% faster than communication-efficient methods", "v4", _V4, 1.27),
-    "delay": Claim("LayUp is robust to communication delays", "v4", "GPUs; delays of unknown length injected"),
-    "straggler": Claim("LayUp is robust to stragglers", "v4", "GPUs; slowdown unknown"),
+    "synchronous": PublishedClaim("LayUp is up to 32% faster than synchronous data parallelism", "v4", _V4, 1.32),
+    "busy": PublishedClaim("LayUp has a higher model FLOPs utilization (MFU)", "v4", _V4),
+    "efficient": PublishedClaim("LayUp is up to 27% faster than communication-efficient methods", "v4", _V4, 1.27),
+    "delay": PublishedClaim("LayUp is robust to communication delays", "v4", "GPUs; delays of unknown length injected"),
+    "straggler": PublishedClaim("LayUp is robust to stragglers", "v4", "GPUs; slowdown unknown"),
     # Only tables of earlier releases have rows for this one.
-    "control": Claim("Control: gossip is faster than no exchange at all", "–", "not a published claim"),
-    "drift": Claim("LayUp has less parameter drift", "v4", _V4),
-    "layer-wise": Claim("Layer-wise updates beat whole-model updates", "v1, v4", _V1),
-    "lppsgd": Claim("PD-ASGD is up to 2.97× faster than Hogwild! on several devices (LPPSGD)", "v1", _V1, 2.97),
-    "asynchronous": Claim("PD-ASGD is up to 2.14× faster than comparable asynchronous methods", "v3", _V3, 2.14),
-    "delayed-device": Claim("PD-ASGD is up to 5.95× faster than synchronous SGD under delays", "v3", _V3, 5.95),
-    "memory": Claim("PD-ASGD needs no extra buffers", "v1", "argued in the rebuttal, not measured"),
-    "accuracy": Claim("The final accuracy is kept", "v1, v4", "GPUs; up to 300 epochs"),
-    "workloads": Claim(
+    "control": PublishedClaim("Control: gossip is faster than no exchange at all", "–", "not a published claim"),
+    "drift": PublishedClaim("LayUp has less parameter drift", "v4", _V4),
+    "layer-wise": PublishedClaim("Layer-wise updates beat whole-model updates", "v1, v4", _V1),
+    "lppsgd": PublishedClaim(
+        "PD-ASGD is up to 2.97× faster than Hogwild! on several devices (LPPSGD)", "v1", _V1, 2.97
+    ),
+    "asynchronous": PublishedClaim(
+        "PD-ASGD is up to 2.14× faster than comparable asynchronous methods", "v3", _V3, 2.14
+    ),
+    "delayed-device": PublishedClaim(
+        "PD-ASGD is up to 5.95× faster than synchronous SGD under delays", "v3", _V3, 5.95
+    ),
+    "memory": PublishedClaim("PD-ASGD needs no extra buffers", "v1", "argued in the rebuttal, not measured"),
+    "accuracy": PublishedClaim("The final accuracy is kept", "v1, v4", "GPUs; up to 300 epochs"),
+    "workloads": PublishedClaim(
         "LayUp is up to 32% faster than DDP on the papers' workloads",
         "v4",
         "GPUs; wall-clock time; models as in v1 and v3",
         1.32,
     ),
-    "mfu": Claim("The MFU is higher on GPUs", "v4", _V4),
-    "imagenet": Claim("ResNet-50 reaches about 73% on ImageNet", "v1", "3 GPUs; 300 epochs"),
+    "mfu": PublishedClaim("The MFU is higher on GPUs", "v4", _V4),
+    "imagenet": PublishedClaim("ResNet-50 reaches about 73% on ImageNet", "v1", "3 GPUs; 300 epochs"),
 }

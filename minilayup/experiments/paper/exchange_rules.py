@@ -27,7 +27,7 @@ EVALUATIONS = 20  # In a run that misses the target.
 
 
 @dataclass(frozen=True)
-class Condition:
+class RuleCondition:
     """One combination of data skew and straggler under which the exchange rules are compared.
 
     Attributes:
@@ -46,7 +46,7 @@ class Condition:
 
 
 CONDITIONS = tuple(
-    Condition(f"latency {latency:g}, {speed}", skew=0.75, slowest=slowest, target=0.70, latency=latency)
+    RuleCondition(f"latency {latency:g}, {speed}", skew=0.75, slowest=slowest, target=0.70, latency=latency)
     for speed, slowest in (("equal", 1.0), ("one 10x slower", 10.0))
     for latency in (0.0, 1.0, 10.0)
 )

@@ -107,7 +107,7 @@ Cell = tuple[Condition, Contestant]
 
 
 @dataclass(frozen=True)
-class Measurement:
+class TunedRuns:
     """The runs of one tuned method under one condition.
 
     Attributes:
@@ -161,10 +161,10 @@ class Study:
         self.protocol = protocol
         self.cache = cache
         self.progress = progress
-        self.measurements: dict[Cell, Measurement] = {}
+        self.measurements: dict[Cell, TunedRuns] = {}
         self._searches: dict[Cell, Search] = {}
 
-    def __getitem__(self, cell: Cell) -> Measurement:
+    def __getitem__(self, cell: Cell) -> TunedRuns:
         return self.measurements[cell]
 
     def tune(self, title: str, cells: Sequence[Cell]) -> None:
@@ -209,7 +209,7 @@ class Study:
             for cell, search in searches.items()
         }
         for cell, outcomes in self.run(title, groups).items():
-            self.measurements[cell] = Measurement(searches[cell].best, outcomes, searches[cell].options["target"])
+            self.measurements[cell] = TunedRuns(searches[cell].best, outcomes, searches[cell].options["target"])
 
     def run(self, title: str, groups: Mapping[Any, Sequence[Trial]]) -> dict[Any, list[Outcome]]:
         """Run groups of trials that need no tuning, and return their outcomes under the same keys."""

@@ -14,7 +14,7 @@ from typing import Any
 from ...display.json_output import format_json
 from ...errors import DataError
 from ..comparison import write_csv
-from .claims import CLAIMS, NOT_TESTABLE, Row
+from .claims import CLAIMS, NOT_TESTABLE, ClaimRow
 from .protocol import Study
 from .workloads import WORKLOADS
 
@@ -31,7 +31,7 @@ LEGEND = (
 Parts = dict[str, dict[str, Any]]  # By `SIMULATED` or a key of `WORKLOADS`.
 
 
-def make_part(study: Study, rows: Iterable[Row]) -> dict[str, Any]:
+def make_part(study: Study, rows: Iterable[ClaimRow]) -> dict[str, Any]:
     """Return finished rows and the measurements behind them as plain data."""
     return study.to_dict(rows=[asdict(row) for row in rows])  # Reading the rows runs them.
 
@@ -55,14 +55,14 @@ def read_parts(folder: Path) -> Parts:
     return parts
 
 
-def list_rows(parts: Parts) -> list[Row]:
+def list_rows(parts: Parts) -> list[ClaimRow]:
     """Return the rows in the order of the claims."""
-    rows = [Row(**row) for part in parts.values() for row in part["rows"]]
-    rows.append(Row("imagenet", "there is no ImageNet loader", verdict=NOT_TESTABLE))
+    rows = [ClaimRow(**row) for part in parts.values() for row in part["rows"]]
+    rows.append(ClaimRow("imagenet", "there is no ImageNet loader", verdict=NOT_TESTABLE))
     return sorted(rows, key=lambda row: list(CLAIMS).index(row.claim))
 
 
-def _get_cells(row: Row) -> list[str]:
+def _get_cells(row: ClaimRow) -> list[str]:
     claim = CLAIMS[row.claim]
     return [claim.text, claim.version, claim.conditions, row.ours, row.ratio, row.megabytes, row.verdict]
 

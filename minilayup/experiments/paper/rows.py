@@ -22,8 +22,8 @@ from ..options import expect_skipped_sends
 from ..simulation import predict
 from ..stand_in import Profile, make_profile
 from ..trials import Outcome, Trial
-from .claims import CLAIMS, Row
-from .protocol import Condition, Contestant, Measurement, Protocol, Study
+from .claims import CLAIMS, ClaimRow
+from .protocol import Condition, Contestant, Protocol, Study, TunedRuns
 from .ratios import UNCONFIRMED, Ratio, Sample
 from .setting import BACKUP, EFFICIENT, FIXED, LAYUP, ONE_WAY, OVERLAPPED, SKEW, WORKERS, get_task, make_condition
 
@@ -55,17 +55,17 @@ def make_row(
     denominator: Sample,
     verdicts: Sequence[str] = ("faster", "slower"),
     megabytes: Sequence[float] = (),
-) -> Row:
+) -> ClaimRow:
     """Create a row from two samples, the verdicts for a ratio above and below 1, and the data that was sent."""
     ratio = Ratio.of(numerator, denominator, study.protocol.seed_sets)
     sent = " / ".join(f"{value:,.0f}" for value in megabytes) if any(megabytes) else "–"
     verdict = ratio.judge(CLAIMS[claim].up_to, *verdicts)
-    return Row(claim, text, str(ratio), sent, verdict, (ratio.value, ratio.low, ratio.high), key, sets=ratio.sets)
+    return ClaimRow(claim, text, str(ratio), sent, verdict, (ratio.value, ratio.low, ratio.high), key, sets=ratio.sets)
 
 
 def compare_times(
     study: Study, key: str, claim: str, condition: Condition, ours: Contestant, rivals: Sequence[Contestant]
-) -> Row:
+) -> ClaimRow:
     """Compare a method's time to the target with that of the rival that was fastest on the tuning seeds."""
     (fastest, *_) = study.shortlist(condition, rivals)
     mine, rival = study[condition, ours], study[condition, fastest]
@@ -76,7 +76,7 @@ def compare_times(
     return replace(row, rival=fastest.name)
 
 
-def _label(name: str, measurement: Measurement) -> str:
+def _label(name: str, measurement: TunedRuns) -> str:
     """Return a method's name with its probability and its misses. A dagger marks an optimum on a grid's edge."""
     best = measurement.configuration
     details = [f"p = {best.values['probability']:g}"] if "probability" in best.values else []
@@ -93,7 +93,7 @@ def collect(outcomes: Sequence[Outcome], measure: Callable[[Result], float]) -> 
 
 
 @expect_skipped_sends()
-def make_time_rows(study: Study) -> list[Row]:
+def make_time_rows(study: Study) -> list[ClaimRow]:
     """Test the claims about the time to the target. PD-ASGD and its rivals have six threads."""
     free, iid, slow_link = make_condition(), make_condition(skew=0), make_condition(all_reduce=2)
     straggler = make_condition(slowdown=SLOWDOWN)
@@ -134,7 +134,7 @@ def profile_resnet50() -> Profile:
     return make_profile(Task(resnet50, data, data, classification_loss), 1.0, 2.0)
 
 
-def make_utilization_rows(study: Study) -> Iterator[Row]:
+def make_utilization_rows(study: Study) -> Iterator[ClaimRow]:
     """Compare the fraction of time that workers compute, which bounds the MFU. DDP hides more in a deep model."""
     profile: Any = profile_resnet50()
     link = Link(bandwidth=Link(bandwidth=1.0).all_reduce_time(profile[:, 0].sum(), WORKERS) / 1.5)
@@ -157,7 +157,7 @@ def _run_seeds(study: Study, title: str, trial: Trial) -> list[Outcome]:
     return study.run(title, {title: trials})[title]
 
 
-def make_drift_rows(study: Study) -> Iterator[Row]:
+def make_drift_rows(study: Study) -> Iterator[ClaimRow]:
     """Compare the time average of drift with that of periodic averaging, at equal bytes.
 
     Per step, local SGD sends 2(n - 1) / (n H) models, and pairwise averaging 2p. Both average after their
@@ -173,7 +173,7 @@ def make_drift_rows(study: Study) -> Iterator[Row]:
     yield make_row(study, "drift_periodic", "drift", text, rival, mine, ("less drift", "more drift"), sent)
 
 
-def make_memory_rows(study: Study) -> Iterator[Row]:
+def make_memory_rows(study: Study) -> Iterator[ClaimRow]:
     """Compare the peak memory of activations and gradients with that of Hogwild! with as many batches in flight."""
     options: dict[str, Any] = {"samples": 1024, "batch_size": 32, "evaluate_every": 10**9, "lr": 0.01}
     seeds = study.protocol.measured_seeds
@@ -185,7 +185,7 @@ def make_memory_rows(study: Study) -> Iterator[Row]:
     yield make_row(study, "memory", "memory", text, rival, mine, ("less memory", "more memory"))
 
 
-def make_accuracy_rows(study: Study) -> Iterator[Row]:
+def make_accuracy_rows(study: Study) -> Iterator[ClaimRow]:
     """Compare the accuracy after a long run with that of synchronous training with as many replicas and shards.
 
     Each side has its tuned optimizer, with cosine decay.
@@ -214,7 +214,7 @@ def make_accuracy_rows(study: Study) -> Iterator[Row]:
         yield replace(row, ratio=f"{ratio:.3f}", verdict=verdict, rival=rival.name)
 
 
-def make_simulated_rows(study: Study) -> list[Row]:
+def make_simulated_rows(study: Study) -> list[ClaimRow]:
     """Run all tests on the virtual clock, and return their rows."""
     makers = (make_time_rows, make_utilization_rows, make_drift_rows, make_memory_rows, make_accuracy_rows)
     return [row for make_rows in makers for row in make_rows(study)]

@@ -12,7 +12,7 @@ from ...methods import DDP
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.gpu.streams import is_gpu
 from ...task import Task
-from .claims import NOT_RUN, Row
+from .claims import NOT_RUN, ClaimRow
 from .protocol import Condition, Contestant, Protocol, Study
 from .rows import SLOWDOWN, collect, compare_times, make_row
 from .setting import LAYUP, ONE_WAY
@@ -22,7 +22,7 @@ ENGINE = "processes"
 
 
 @dataclass(frozen=True)
-class Workload:
+class PaperWorkload:
     """A model and dataset of the papers. The papers' targets and hyperparameters are unknown, so these are ours.
 
     Attributes:
@@ -44,12 +44,12 @@ def _make_protocol(target: float, samples: int, batch_size: int) -> Protocol:
     return Protocol(target, samples, batch_size=batch_size, seeds=5, tuning_seeds=(TUNING_SEED,), seed_sets=2)
 
 
-def _make_cifar(depth: int, classes: int, target: float) -> Workload:
+def _make_cifar(depth: int, classes: int, target: float) -> PaperWorkload:
     load = partial(tasks.by_name[f"cifar{classes}"], f"resnet{depth}", augment=True)
     protocol = _make_protocol(target, samples=20 * 50_000, batch_size=128)
     # The search starts at four times this rate, which is the lr / (1 - momentum) of bench/cifar10.py for three workers.
     rule = rules.SGD(0.75, weight_decay=5e-4)
-    return Workload(f"ResNet-{depth} on CIFAR-{classes}", load, protocol, rule, warm_up=0.15)
+    return PaperWorkload(f"ResNet-{depth} on CIFAR-{classes}", load, protocol, rule, warm_up=0.15)
 
 
 WORKLOADS = {
@@ -57,8 +57,8 @@ WORKLOADS = {
     "resnet18-cifar100": _make_cifar(18, 100, target=0.5),
     "resnet50-cifar10": _make_cifar(50, 10, target=0.8),
     "resnet50-cifar100": _make_cifar(50, 100, target=0.5),
-    "lstm-imdb": Workload("LSTM on IMDb", tasks.imdb, _make_protocol(0.8, 8 * 25_000, 64), rules.AdamW(0.002)),
-    "gpt": Workload(
+    "lstm-imdb": PaperWorkload("LSTM on IMDb", tasks.imdb, _make_protocol(0.8, 8 * 25_000, 64), rules.AdamW(0.002)),
+    "gpt": PaperWorkload(
         "GPT on Python source",
         lambda download: tasks.python_source(),  # It needs no download.
         _make_protocol(2.2, 43_750, 32),  # About ten epochs.
@@ -68,8 +68,8 @@ WORKLOADS = {
 
 
 def make_workload_rows(
-    study: Study, workload: Workload, task: Task, devices: Sequence[str], workers: int, cuda_graphs: bool = False
-) -> Iterator[Row]:
+    study: Study, workload: PaperWorkload, task: Task, devices: Sequence[str], workers: int, cuda_graphs: bool = False
+) -> Iterator[ClaimRow]:
     """Compare both readings of LayUp with PyTorch's DDP on a workload, with and without a straggler.
 
     A run on the CPU or on simulated GPUs gets its ratios, but no verdict on the claim.

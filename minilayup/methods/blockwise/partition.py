@@ -49,7 +49,7 @@ def _flatten_sequential(model: nn.Sequential) -> Iterator[nn.Module]:
 
 
 @dataclass(frozen=True)
-class Block:
+class ModuleRange:
     """A range of consecutive modules of a model.
 
     Attributes:
@@ -69,7 +69,7 @@ class Block:
         return nn.Sequential(*sequential_modules(model)[self.modules.start : self.modules.stop])
 
 
-def partition_model(model: nn.Module, blocks: int, layers: str | list[str] = "module") -> list[Block]:
+def partition_model(model: nn.Module, blocks: int, layers: str | list[str] = "module") -> list[ModuleRange]:
     """Split a model into blocks with about the same number of layers.
 
     A module without parameters joins the preceding block. `nn.Flatten` joins the following one instead, so that block
@@ -108,7 +108,7 @@ def partition_model(model: nn.Module, blocks: int, layers: str | list[str] = "mo
                 "than it runs them. Define them in __init__ in the order that in_order() returns."
             )
         module_range = range(positions[0], positions[-1] + 1)
-        partition.append(Block(index, last=index == blocks - 1, modules=module_range, layers=layer_range))
+        partition.append(ModuleRange(index, last=index == blocks - 1, modules=module_range, layers=layer_range))
     return partition
 
 

@@ -8,10 +8,10 @@ from torch import Tensor, nn
 from ...runtime.run import Run
 from ...weights.copying import copy_model
 from ...weights.replica import copy_non_trainable, non_trainable_tensors
-from .partition import Block
+from .partition import ModuleRange
 
 
-def place_blocks(run: Run, blocks: Sequence[Block]) -> dict[Tensor, torch.device]:
+def place_blocks(run: Run, blocks: Sequence[ModuleRange]) -> dict[Tensor, torch.device]:
     """Return the device of each parameter and buffer of ``run.model`` that does not belong on the first device.
 
     A buffer or frozen parameter that several blocks share is stored with the first of them.
@@ -23,7 +23,7 @@ def place_blocks(run: Run, blocks: Sequence[Block]) -> dict[Tensor, torch.device
     return {tensor: device for tensor, device in devices.items() if device != run.device(0)}
 
 
-def localize_shared_tensors(model: nn.Module, block: Block, device: torch.device) -> nn.Module:
+def localize_shared_tensors(model: nn.Module, block: ModuleRange, device: torch.device) -> nn.Module:
     """Return an alias of a placed model in which a block has copies of the constants that other devices store."""
     remote = [tensor for tensor in non_trainable_tensors(block.extract(model)) if tensor.device != device]
     if not remote:
@@ -32,7 +32,7 @@ def localize_shared_tensors(model: nn.Module, block: Block, device: torch.device
     return copy_model(model, memo=memo | {id(tensor): copy_non_trainable(tensor, device) for tensor in remote})
 
 
-def copy_block(model: nn.Module, block: Block, device: torch.device) -> nn.Module:
+def copy_block(model: nn.Module, block: ModuleRange, device: torch.device) -> nn.Module:
     """Copy one block of a model to a device, for a trial pass that must leave the model unchanged."""
     module = block.extract(model)
     own = set(_list_tensors(module))

@@ -14,7 +14,7 @@ from ...runtime.run import Run
 from ...weights.copying import copy_model, has_same_values, is_compiled
 from ...weights.replica import non_trainable_tensors
 from .auxiliary import seeded_rng
-from .partition import Block, sequential_modules
+from .partition import ModuleRange, sequential_modules
 from .placement import copy_block
 from .stage import PrecomputedModel, extract_model_input
 
@@ -24,7 +24,7 @@ LOSS_REQUIREMENT = (
 )
 
 
-def probe_blocks(run: Run, blocks: Sequence[Block]) -> list[Tensor]:
+def probe_blocks(run: Run, blocks: Sequence[ModuleRange]) -> list[Tensor]:
     """Run the first training samples through the blocks, and return each block's output.
 
     Raises:
@@ -94,7 +94,7 @@ def _is_reproduced(actual: Tensor, expected: Tensor) -> bool:
     return torch.allclose(actual.to(expected.dtype), expected, rtol=0, atol=tolerance, equal_nan=True)
 
 
-def _check_placement(run: Run, blocks: Sequence[Block], data: Any) -> None:
+def _check_placement(run: Run, blocks: Sequence[ModuleRange], data: Any) -> None:
     """Check that each block and the loss run on their own device, and modify no tensor that another device needs."""
     model = _copy_whole_model(run)
     users: dict[Tensor, set[torch.device]] = {}
@@ -128,7 +128,7 @@ def _check_placement(run: Run, blocks: Sequence[Block], data: Any) -> None:
 
 
 @contextmanager
-def run_first_batch(run: Run, blocks: Sequence[Block]) -> Iterator[tuple[list[Tensor], Tensor]]:
+def run_first_batch(run: Run, blocks: Sequence[ModuleRange]) -> Iterator[tuple[list[Tensor], Tensor]]:
     """Run one batch through a copy of the model, and yield each block's output and the loss with their graph."""
     model = _copy_whole_model(run)
     data = load_first_samples(run, run.budget.batch_size)

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from ...core.gpu import get_current_stream
 from ...errors import ArgumentError
-from ...runtime.gpu_view import GPUView
+from ...runtime.gpu_view import TracedGPUView
 from ...runtime.run import Run
 from ...runtime.scheduling.budget import Batch
 from ...runtime.view import AUXILIARY, View
@@ -19,7 +19,7 @@ from ...weights.gradients import GradientTransform, LossScale
 from ...weights.hooks import Grads
 from ...weights.memory import Memory
 from ...weights.replica import Layer, Replica
-from .partition import Block
+from .partition import ModuleRange
 
 
 class BlockLossScale(LossScale):
@@ -56,7 +56,7 @@ class Stage:
         self,
         run: Run,
         replica: Replica,
-        block: Block,
+        block: ModuleRange,
         on_layer: Callable[[View, Layer, Grads], None] | None = None,
         weights: str = "live",
         on_all_layers: Callable[[View, dict[Layer, Grads]], None] | None = None,
@@ -71,7 +71,7 @@ class Stage:
             loss=self._run_block,
             on_all_layers=on_all_layers,
         )
-        if isinstance(self.view, GPUView):
+        if isinstance(self.view, TracedGPUView):
             # A stage never changes threads, so one stream orders its passes with the block's other work.
             self.view.stream = get_current_stream(self.view.device)
             self.view.has_loss = block.last

@@ -11,7 +11,7 @@ from ...runtime.run import Run
 from ...weights.hooks import remove_backward_hooks
 from ...weights.replica import Replica
 from .channel import hand_off
-from .partition import Block
+from .partition import ModuleRange
 from .placement import copy_block
 from .stage import PrecomputedModel, extract_model_input
 
@@ -24,7 +24,7 @@ class BlockWarmUp:
         self._replica = replica
         self._receive: Callable[[], tuple[Any, Tensor]] = self._load_input
 
-    def __call__(self, block: Block) -> None:
+    def __call__(self, block: ModuleRange) -> None:
         run = self._run
         device = run.device(block.index)
         module = copy_block(self._replica.module, block, device)

@@ -11,7 +11,7 @@ from ...errors import warn
 from ...gossip import Average, Exchange, Message
 from ...weights.memory import Memory
 from ...weights.replica import Layer, Replica
-from ..gpu.streams import SideStreams
+from ..gpu.streams import PooledSideStreams
 from ..scheduling.threads import Clock
 from .links import Link as Link
 from .links import Network
@@ -142,7 +142,7 @@ class LinkTransport(Transport):
     def __init__(
         self,
         clock: Clock,
-        side_streams: SideStreams,
+        side_streams: PooledSideStreams,
         network: Network | None,
         exchange: Exchange,
         writers: int,

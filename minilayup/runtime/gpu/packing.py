@@ -11,7 +11,7 @@ from ...weights.copying import is_dense
 from .streams import is_gpu
 
 
-class Part(NamedTuple):
+class FlatSlice(NamedTuple):
     """The place of one tensor in a flat tensor, in elements."""
 
     shape: torch.Size
@@ -19,7 +19,7 @@ class Part(NamedTuple):
     offset: int
 
 
-Layout = tuple[Part | None, ...]  # None stands for a missing tensor.
+Layout = tuple[FlatSlice | None, ...]  # None stands for a missing tensor.
 
 
 def find_layout(tensors: Sequence[Tensor | None]) -> Layout | None:
@@ -34,7 +34,7 @@ def find_layout(tensors: Sequence[Tensor | None]) -> Layout | None:
 
 @lru_cache(maxsize=64)
 def _arrange(formats: tuple[tuple[torch.Size, tuple[int, ...]] | None, ...]) -> Layout | None:
-    parts: list[Part | None] = []
+    parts: list[FlatSlice | None] = []
     offset = 0
     for entry in formats:
         if entry is None:
@@ -43,7 +43,7 @@ def _arrange(formats: tuple[tuple[torch.Size, tuple[int, ...]] | None, ...]) -> 
         shape, stride = entry
         if not is_dense(torch.empty_strided(shape, stride, device="meta")):
             return None
-        parts.append(Part(shape, stride, offset))
+        parts.append(FlatSlice(shape, stride, offset))
         offset += shape.numel()
     return tuple(parts)
 

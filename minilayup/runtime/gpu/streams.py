@@ -123,7 +123,7 @@ class _StreamSwitch:
             accelerator.set_stream(previous)  # This also selects the stream's GPU.
 
 
-class SideStreams(core.SideStreams):
+class PooledSideStreams(core.SideStreams):
     """`minilayup.core.gpu.SideStreams` that come from a run's stream allocator, and that workers can share.
 
     Example::

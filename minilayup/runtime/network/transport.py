@@ -22,7 +22,7 @@ from ...gossip import Exchange, Message
 from ...weights.memory import Memory
 from ...weights.replica import Layer, Replica
 from ..comm.transport import LinkTransport
-from ..gpu.streams import SideStreams, TensorHandoff, is_gpu, record_completion, synchronize
+from ..gpu.streams import PooledSideStreams, TensorHandoff, is_gpu, record_completion, synchronize
 from ..scheduling.threads import Clock
 from .mesh import Mesh
 from .sockets import Frame, FrameType
@@ -53,7 +53,7 @@ class MeshTransport(LinkTransport):
         self,
         mesh: Mesh,
         clock: Clock,
-        sides: SideStreams,
+        sides: PooledSideStreams,
         exchange: Exchange,
         writers: int,
         memory: Memory,

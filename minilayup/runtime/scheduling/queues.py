@@ -6,7 +6,7 @@ from collections.abc import Callable
 from ...core import threads as core
 
 
-class Queue[Item](core.Queue[Item]):
+class ClockQueue[Item](core.Queue[Item]):
     """A `minilayup.core.threads.Queue` between the threads of a `Clock`, which reports its length."""
 
     def __len__(self) -> int:

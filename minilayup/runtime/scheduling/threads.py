@@ -20,7 +20,7 @@ from ...core.threads import Stop as Stop
 from ...core.threads import ThreadGroup
 from ...host.process_state import preserve_torch_state
 from .launch_lock import LaunchLock
-from .queues import Barrier, Queue
+from .queues import Barrier, ClockQueue
 
 TICK_SECONDS = 0.1
 
@@ -150,9 +150,9 @@ class Clock(ThreadGroup):
         """
         raise NotImplementedError
 
-    def queue(self, producers: int = 1) -> Queue[Any]:
+    def queue(self, producers: int = 1) -> ClockQueue[Any]:
         """Create a FIFO queue between threads, which closes once each of its ``producers`` has closed it."""
-        return Queue(self, producers)
+        return ClockQueue(self, producers)
 
     def barrier(self, parties: int) -> Barrier:
         """Create a barrier for ``parties`` threads, which shrinks when one of them ends."""

@@ -18,7 +18,7 @@ from torch import Tensor
 from ...errors import ArgumentError
 from ...methods.adapter import RunAdapter
 from ...runtime.method import Method
-from ...runtime.scheduling.queues import Barrier, Queue
+from ...runtime.scheduling.queues import Barrier, ClockQueue
 from ...runtime.scheduling.threads import Program
 from ...weights.copying import copy_model
 from ...weights.memory import Memory
@@ -147,7 +147,7 @@ def check_process_programs(plan: Plan, programs: list[Program]) -> None:
         raise ArgumentError(describe_uncounted_threads(method, programs))
 
     ranks = [program.worker % method.workers for program in programs]
-    channels = [{id(value) for value in walk([p.body]) if isinstance(value, (Queue, Barrier))} for p in programs]
+    channels = [{id(value) for value in walk([p.body]) if isinstance(value, (ClockQueue, Barrier))} for p in programs]
     for index, rank in enumerate(ranks):
         others = channels[:index] + channels[index + 1 :]
         if ranks.count(rank) == 1 and any(channels[index] & other for other in others):

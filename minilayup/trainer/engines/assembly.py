@@ -15,7 +15,7 @@ from ...runtime.comm.links import as_network
 from ...runtime.comm.transport import LinkTransport, Transport
 from ...runtime.gpu.formats import Loss, apply_formats
 from ...runtime.gpu.streams import bind_to_stream, is_gpu
-from ...runtime.gpu_view import GPUState, GPUView
+from ...runtime.gpu_view import GPUState, TracedGPUView
 from ...runtime.graph_view import GraphState, GraphView
 from ...runtime.model_state.changes import ModelCopy, transfer
 from ...runtime.model_state.tracking import TrackedLoss
@@ -52,8 +52,8 @@ class Assembly:
         devices: Devices of the replicas. Default: ``plan.devices``.
         budget: Factory with the signature of `Budget`.
         meeting: Factory with the signature of `Collectives`.
-        transport: Factory for the gossip transport, called with the clock, the `SideStreams`, the exchange rule, the
-            number of writers and the memory. Default: chosen from the plan's devices and link.
+        transport: Factory for the gossip transport, called with the clock, the `PooledSideStreams`, the exchange rule,
+            the number of writers and the memory. Default: chosen from the plan's devices and link.
         evaluator: Factory with the signature of `Evaluator`.
 
     Attributes:
@@ -155,7 +155,7 @@ class Assembly:
         tracked = TrackedLoss(self.run.model_states, replica, guard)
         view_class: Callable[..., View] = View
         if is_gpu(replica.device):
-            gpu_view_class = partial(GraphView, self._graph_state) if plan.cuda_graphs else GPUView
+            gpu_view_class = partial(GraphView, self._graph_state) if plan.cuda_graphs else TracedGPUView
             view_class = partial(gpu_view_class, self._gpu_state)
         view = view_class(replica, tracked, *args, **kwargs)
         tracked.attach(view.module, plan.traits.resized)

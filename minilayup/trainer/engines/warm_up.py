@@ -21,7 +21,7 @@ from ...host.process_state import preserve_global_state
 from ...rules import SGD, AdamW
 from ...runtime.gpu.formats import apply_formats
 from ...runtime.gpu.streams import bind_to_stream, get_free_memory, is_gpu, select_device, synchronize
-from ...runtime.gpu_view import GPUState, GPUView
+from ...runtime.gpu_view import GPUState, TracedGPUView
 from ...runtime.graph_view import GraphState
 from ...runtime.run import Run
 from ...runtime.scheduling.threads import Clock, Program
@@ -41,7 +41,7 @@ def add_warm_ups(plan: Plan, run: Run, programs: Sequence[Program], gpu_state: G
         if device.type == "cpu":
             continue
         threads = [program for program in programs if run.device(program.worker) == device]
-        pool = [view for view in gpu_state.views if isinstance(view, GPUView) and view.device == device]
+        pool = [view for view in gpu_state.views if isinstance(view, TracedGPUView) and view.device == device]
         has_batches = device in map(run.device, range(run.workers))
         for index, program in enumerate(threads):
             if isinstance(run.memory, SharedMemory):  # Each process needs its own copy of the data.

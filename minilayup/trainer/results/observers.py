@@ -14,7 +14,7 @@ from itertools import pairwise
 from typing import Any
 
 from ...runtime.gpu.streams import create_blocking_event, is_gpu, record_completion
-from ...runtime.gpu_view import GPUView
+from ...runtime.gpu_view import TracedGPUView
 from ...runtime.run import Run
 from ...runtime.scheduling.budget import Batch
 from ...runtime.scheduling.stragglers import Slowdowns
@@ -278,7 +278,7 @@ class RealObserver(Recorder):
     def on_view_created(self, view: View) -> Callable[[int], None] | None:
         on_computed = super().on_view_created(view)
         state: PassState = view.observer_state
-        state.is_paced = self.by_layer and isinstance(view, GPUView) and is_gpu(view.replica.device)
+        state.is_paced = self.by_layer and isinstance(view, TracedGPUView) and is_gpu(view.replica.device)
         if state.is_paced:
             state.event = create_blocking_event(view.replica.device)
         return on_computed
@@ -301,7 +301,7 @@ class RealObserver(Recorder):
             view.launch_lock.wait_for(record_completion(view.replica.device))
 
     def halt_if_paused(self, view: View) -> None:
-        if self.clock.is_paused and isinstance(view, GPUView):
+        if self.clock.is_paused and isinstance(view, TracedGPUView):
             view.seconds()
             self.clock.count_paused_time()
         self.clock.wait_while_paused()
@@ -351,8 +351,8 @@ class RealObserver(Recorder):
         return min(duration, max(cpu_seconds, view.program.pass_seconds.get(kind, self._shortest[key])))
 
     def _read_compute_timer(self, view: View) -> float:
-        """Return the calling thread's CPU time, or the clock's time once a `GPUView`'s work has completed."""
-        if not isinstance(view, GPUView):
+        """Return the calling thread's CPU time, or the clock's time once a `TracedGPUView`'s work has completed."""
+        if not isinstance(view, TracedGPUView):
             return time.thread_time()
         view.seconds()
         return self.clock.now()

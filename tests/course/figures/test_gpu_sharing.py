@@ -9,7 +9,7 @@ import pytest
 import minilayup as lu
 from minilayup import Hogwild, Program, Run
 from minilayup.runtime.method import create_programs
-from minilayup.runtime.scheduling.queues import Queue
+from minilayup.runtime.scheduling.queues import ClockQueue
 
 pytestmark = pytest.mark.node
 
@@ -30,7 +30,7 @@ class Sharing(Hogwild):
 
     def programs(self, run: Run) -> list[Program]:
         replica = run.replica()
-        free: list[Queue[None]] = [run.clock.queue() for _ in range(self.devices)]
+        free: list[ClockQueue[None]] = [run.clock.queue() for _ in range(self.devices)]
         for device in free:
             device.put(None)
 

@@ -7,7 +7,7 @@ from scipy import stats
 
 import minilayup as lu
 from minilayup.course.resources import stored
-from minilayup.experiments.paper.protocol import Condition, Contestant, Measurement, Protocol, Study
+from minilayup.experiments.paper.protocol import Condition, Contestant, Protocol, Study, TunedRuns
 from minilayup.experiments.paper.ratios import Ratio, Sample
 from minilayup.experiments.paper.rows import _UnbufferedGoSGD
 from minilayup.experiments.paper.setting import ONE_WAY
@@ -132,9 +132,7 @@ def test_stored_table_has_no_rival_that_is_ddp_with_another_optimizer():
 
 
 def test_target_met_at_the_first_evaluation_gives_no_ratio():
-    early, late = (
-        Measurement(None, runs_with_scores(*[[0.1, first, 0.8, 0.9]] * 2), 0.5).times for first in (0.6, 0.2)
-    )
+    early, late = (TunedRuns(None, runs_with_scores(*[[0.1, first, 0.8, 0.9]] * 2), 0.5).times for first in (0.6, 0.2))
     assert (early.upper_bounds, late.upper_bounds) == (2, 0)
     for ratio in (Ratio.of(early, late), Ratio.of(late, early)):
         assert (str(ratio), ratio.judge()) == ("–", "no clear difference")

@@ -2,7 +2,7 @@
 
 import torch
 
-from minilayup.runtime.gpu.streams import SideStreams, TensorHandoff, is_gpu, synchronize
+from minilayup.runtime.gpu.streams import PooledSideStreams, TensorHandoff, is_gpu, synchronize
 
 CPU = torch.device("cpu")
 
@@ -13,7 +13,7 @@ def test_cpu_and_mps_are_not_gpus():
 
 
 def test_side_streams_and_synchronize_do_nothing_on_the_cpu():
-    with SideStreams()(0, CPU, CPU) as context:
+    with PooledSideStreams()(0, CPU, CPU) as context:
         assert context is None
     synchronize([CPU, CPU])
 

@@ -11,7 +11,7 @@ from torch import nn
 
 from minilayup.gossip import EXCHANGES
 from minilayup.runtime.comm.transport import Transport
-from minilayup.runtime.gpu.streams import SideStreams
+from minilayup.runtime.gpu.streams import PooledSideStreams
 from minilayup.runtime.network.sockets import FrameType
 from minilayup.runtime.network.transport import MeshTransport
 from minilayup.runtime.scheduling.clocks import RealClock
@@ -41,7 +41,7 @@ class Endpoint:
         self.mesh = mesh
         self.exchange = EXCHANGES[exchange_name]()
         self.replicas = make_replicas(self.exchange, memory, ["cpu", "meta"] if mesh.rank == 0 else ["meta", "cpu"])
-        self.transport = MeshTransport(mesh, RealClock(), SideStreams(), self.exchange, WRITERS, memory)
+        self.transport = MeshTransport(mesh, RealClock(), PooledSideStreams(), self.exchange, WRITERS, memory)
         self.transport.replica = self.replicas[mesh.rank]
         (self.layer,) = self.transport.replica.layers
 

@@ -10,7 +10,7 @@ import rank_run
 from ranks import format_options
 
 from minilayup.experiments.benchmarks import multinode
-from minilayup.experiments.benchmarks.network import Network, NoNetwork, _configure
+from minilayup.experiments.benchmarks.network import NoNetwork, VirtualNetwork, _configure
 from minilayup.runtime.network.rendezvous import Ranks
 
 pytestmark = pytest.mark.hosts
@@ -22,7 +22,7 @@ MAX_SECONDS_TO_STOP = 10  # For synchronous ranks after a host fails, with the d
 def network():
     """Yield a virtual network whose hosts are killed after the test."""
     try:
-        network = Network()
+        network = VirtualNetwork()
     except NoNetwork as error:
         pytest.skip(f"Network namespaces are unavailable: {error}")
     with network:
