@@ -21,9 +21,9 @@ The index assumes these imports:
 
 ```py
 import minilayup as lu
-from minilayup import core, course, data
+from minilayup import core, course, data, gossip
 from minilayup.course import figures, site
-from minilayup.experiments import flops
+from minilayup.experiments import bias, critical, flops, footprint, measure
 ```
 """
 
@@ -36,7 +36,12 @@ MODULES = {
     "lu.models": "minilayup.models",
     "lu.theory": "minilayup.theory",
     "data": "minilayup.data",
+    "gossip": "minilayup.gossip",
+    "bias": "minilayup.experiments.bias",
+    "critical": "minilayup.experiments.critical",
     "flops": "minilayup.experiments.flops",
+    "footprint": "minilayup.experiments.footprint",
+    "measure": "minilayup.experiments.measure",
     "course": "minilayup.course",
     "figures": "minilayup.course.figures",
     "site": "minilayup.course.site",
@@ -51,9 +56,10 @@ SECTIONS = {
     "Choose an engine and its conditions": "lu.Threads lu.Processes lu.Torchrun lu.Virtual lu.Link lu.MovingStraggler",
     "Choose an optimizer and a schedule": "lu.rules",
     "Use built-in tasks, models and data": "lu.tasks lu.models data",
-    "Compare and measure": "lu.compare lu.Comparison lu.sweep lu.Sweep lu.simulate lu.Table flops",
+    "Compare methods": "lu.compare lu.Comparison lu.sweep lu.Sweep lu.simulate lu.Table",
+    "Measure a run": "measure bias footprint flops critical",
     "Predict from theory": "lu.theory",
-    "Write a method": "lu.FromCore lu.Run lu.Program lu.Stop lu.RealClock lu.VirtualClock",
+    "Write a method": "lu.FromCore lu.Run lu.Program lu.Stop lu.RealClock lu.VirtualClock gossip",
     "Handle errors": "lu.ArgumentError lu.Diverged lu.ProgramError lu.Deadlock lu.WorkerLost",
     "Write a lesson": "course figures site",
 }
@@ -62,6 +68,7 @@ SECTIONS = {
 BRIEF_SECTIONS = {
     "Choose a method": "[Methods](methods.md) describes the built-in methods.",
     "Use built-in tasks, models and data": "[Training](training.md) introduces the built-in tasks.",
+    "Measure a run": "[Experiments](experiments.md#metrics) shows how to use these names.",
     "Write a lesson": "Only the authors of [lessons](writing-a-lesson.md) need these names.",
 }
 

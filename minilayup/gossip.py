@@ -24,6 +24,8 @@ from .errors import format_plain_attributes
 from .weights.memory import CPU_CHUNK, Memory
 from .weights.replica import Layer, Replica
 
+__all__ = ["Average", "Exchange", "Message"]
+
 # Push-sum weights (``mass`` in code) are multiples of GRAIN. float64 adds these exactly up to a total of 2**22, which
 # is about eight million sends of one layer.
 GRAIN = 2.0**-30

@@ -27,6 +27,8 @@ from ..weights.hooks import Grads
 from ..weights.replica import Layer, trainable
 from .measure import instrument
 
+__all__ = ["Bias", "gradient_bias", "measure_sharpness"]
+
 
 @dataclass(frozen=True)
 class Sample:

@@ -21,6 +21,8 @@ from ..trainer.results.score import is_target_met
 from .comparison import format_count
 from .trials import Trial, expect_divergence, run_groups
 
+__all__ = ["Critical", "critical_rate"]
+
 
 @dataclass(frozen=True)
 class Critical:

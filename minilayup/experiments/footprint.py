@@ -27,6 +27,8 @@ from ..weights.hooks import Grads
 from ..weights.replica import Layer
 from .measure import instrument
 
+__all__ = ["Footprint", "footprint"]
+
 
 @dataclass
 class Live:

@@ -20,6 +20,8 @@ from ..runtime.view import View
 from ..weights.hooks import Grads
 from ..weights.replica import Layer
 
+__all__ = ["ages", "in_flight", "staleness_over_time"]
+
 GradientCallback = Callable[[View, Layer, Grads], None]
 
 

@@ -1,5 +1,6 @@
 """docs/api.md lists what the package exports."""
 
+import ast
 import re
 
 import api_index
@@ -10,6 +11,16 @@ from tests.compat.api_snapshot import take_snapshot
 
 TEXT = api_index.PAGE.read_text(encoding="utf-8")
 NAMES = re.findall(r"^[* ] \[`([\w.]+)`\]", TEXT, flags=re.MULTILINE)
+PAGES = [*api_index.ROOT.glob("*.md"), *api_index.ROOT.glob("docs/*.md")]
+
+
+def find_imports(page):
+    """Yield the full name of everything that a page's examples import from the package."""
+    pattern = r"(?m)^ *(from minilayup\S* import (?:\([^)]*\)|.+)|import minilayup\b.*)"
+    for statement in re.findall(pattern, page.read_text(encoding="utf-8")):
+        (node,) = ast.parse(statement).body
+        prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+        yield from (prefix + alias.name for alias in node.names)
 
 
 def test_index_is_current():
@@ -21,6 +32,16 @@ def test_names_resolve_with_the_imports_of_the_page():
     exec(re.search(r"```py\n(.*?)```", TEXT, flags=re.DOTALL)[1], namespace)
     assert all(eval(name, namespace) is not None for name in NAMES)
     assert {name for name in lu.__all__ if f"lu.{name}" not in NAMES} == {"core", "models", "rules", "tasks", "theory"}
+
+
+def test_index_lists_every_name_that_a_page_imports():
+    listed = set(api_index.MODULES.values())
+    for name in NAMES:
+        module, _, attribute = name.rpartition(".")
+        listed.add(f"{api_index.MODULES[module]}.{attribute}")
+    imported = {name: page.name for page in PAGES for name in find_imports(page)}
+    assert "minilayup.data.load_fashion_mnist" in imported
+    assert {name: page for name, page in imported.items() if name not in listed} == {}
 
 
 @pytest.mark.parametrize(("value", "message"), [(lu.train, "in no section"), (3, "without a description")])
