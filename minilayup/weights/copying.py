@@ -18,7 +18,7 @@ from ast import literal_eval
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import count, pairwise
-from types import CellType, FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import torch
@@ -26,6 +26,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from ..core.gpu import is_gpu
+from ..core.support.model_state.closures import rebind_function
+from ..core.support.model_state.tensors import try_lazy_clone
 from ..errors import ArgumentError
 
 is_alias = torch._C._is_alias_of  # type: ignore[attr-defined]
@@ -47,18 +49,12 @@ def lazy_clone(tensor: Tensor) -> Tensor:
 
     The first write to either tensor is not thread-safe, so never use this on weights that several threads update.
     """
-    tensor = tensor.detach()
-    if tensor.layout != torch.strided or tensor.is_quantized or tensor.device.type == "mps":
-        return tensor.clone()
-    storage = tensor.untyped_storage()
-    # A storage is not resizable if NumPy or a memory-mapped file refers to its address.
-    if not storage.resizable() or storage.nbytes() != tensor.nbytes:
-        return tensor.clone()
-    try:
+    is_supported = tensor.layout == torch.strided and not tensor.is_quantized and not tensor.is_mps
+    if is_supported and tensor.untyped_storage().nbytes() == tensor.nbytes:  # A slice would keep its whole storage.
         with _LAZY_CLONE_LOCK:
-            return torch._lazy_clone(tensor)
-    except RuntimeError:  # The allocator does not support copy-on-write, as for shared or pinned memory.
-        return tensor.clone()
+            if (lazy := try_lazy_clone(tensor)) is not None:
+                return lazy
+    return tensor.detach().clone()
 
 
 def stop_sharing(tensor: Tensor) -> None:
@@ -207,11 +203,18 @@ def rebind(value: Any, memo: dict[int, Any], depth: int = 4) -> Any:
     """Return a hook that refers to the copied parameters and modules, as in ``lambda grad, p=p: grad + 0.01 * p``.
 
     References are followed for ``depth`` steps. Objects that do not lead to the model, such as a log, stay shared.
+    Those that do are copied, whereas the core's `Copier` never copies an object outside the model.
     """
     if isinstance(value, (Tensor, nn.Module)):
         return memo.get(id(value), value)
     if depth == 0 or isinstance(value, (type, ModuleType)):
         return value
+    if isinstance(value, FunctionType):  # A default argument is one step away, like an outer variable.
+        return rebind_function(
+            value,
+            replace_variable=partial(rebind, memo=memo, depth=depth - 1),
+            replace_defaults=partial(rebind, memo=memo, depth=depth),
+        )
     has_changed = False
 
     def visit(item: Any) -> Any:
@@ -223,23 +226,11 @@ def rebind(value: Any, memo: dict[int, Any], depth: int = 4) -> Any:
     def visit_dict(items: dict[Any, Any]) -> dict[Any, Any]:
         return {visit(key): visit(item) for key, item in list(items.items())}
 
-    def visit_cell(cell: CellType) -> CellType:
-        try:
-            contents = cell.cell_contents
-        except ValueError:  # The variable has no value yet.
-            return cell
-        return cell if (rebound := visit(contents)) is contents else CellType(rebound)
-
     result = value
     if isinstance(value, MethodType):
         result = MethodType(value.__func__, visit(value.__self__))
     elif isinstance(value, partial):
         result = partial(visit(value.func), *map(visit, value.args), **visit_dict(value.keywords))
-    elif isinstance(value, FunctionType):
-        defaults = tuple(map(visit, value.__defaults__ or ()))
-        closure = tuple(map(visit_cell, value.__closure__ or ()))
-        result = FunctionType(value.__code__, value.__globals__, value.__name__, defaults, closure)
-        result.__kwdefaults__ = visit_dict(value.__kwdefaults__ or {})
     elif type(value) in (list, tuple):
         result = type(value)(map(visit, value))
     elif isinstance(value, dict):

@@ -7,7 +7,7 @@ import os
 import pytest
 import stateful
 import torch
-from recipes import BATCH, X, Y, assert_same, loss, train_plain
+from recipes import BATCH, X, Y, assert_same, loss, mlp, train_plain
 from stateful import FUNCTIONS, Quantizer, create_model, describe, replay
 from torch import nn
 
@@ -44,6 +44,24 @@ def test_forward_threads_do_not_share_containers():
 
     method = functools.partial(core.pd_asgd, forward=3)
     assert core.train(create_model(stateful.attribute), collect, BATCHES * 5, method)[0].log == []
+
+
+def test_stored_closure_refers_to_the_current_view_and_shares_what_is_outside_the_model():
+    def create_closure(model, log):
+        return lambda layer=model[0]: (model, layer, log)
+
+    def use(model, batch):
+        if not hasattr(model, "closure"):
+            model.closure = create_closure(model, outside)
+        outside.append(model)
+        owner, layer, log = model.closure()
+        seen.append((owner is model, layer is model[0], log is outside))
+        return loss(model, batch)
+
+    outside = []
+    seen = []
+    core.train(mlp(), use, BATCHES, core.pd_asgd)
+    assert seen == [(True, True, True)] * len(BATCHES)
 
 
 def test_only_the_statistics_of_normalization_layers_are_averaged():

@@ -105,6 +105,14 @@ def test_lazy_clone_leaves_numpy_views_attached():
     assert clone.tolist() == [0, 0, 0]
 
 
+def test_lazy_clone_leaves_shared_memory_attached():
+    tensor = torch.zeros(3).share_memory_()
+    clone = lazy_clone(tensor)
+    tensor.add_(1)
+    assert tensor.is_shared()
+    assert clone.tolist() == [0, 0, 0]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("in_place", [False, True])
 def test_compiled_blocks_keep_weights_and_staleness(in_place):

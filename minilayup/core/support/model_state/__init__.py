@@ -5,6 +5,6 @@ next pass. In PD-ASGD, however, the forward thread takes a different view for ea
 along. It copies them, because the previous view's backward pass may not have run yet, and needs those of its own batch.
 
 ``attributes`` finds the objects in a model. ``changes`` uses ``snapshots`` to notice what a pass has changed, and
-``copier`` copies that to another view, both with the help of ``tensors``. ``tracking`` does this for each thread, and
-``result`` builds the trained model.
+``copier`` copies that to another view, with the help of ``tensors`` and ``closures``. ``tracking`` does this for each
+thread, and ``result`` builds the trained model.
 """

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import islice
 from operator import is_
-from types import CellType, FunctionType
+from types import FunctionType
 from typing import Any
 
 from torch import Tensor, UntypedStorage
@@ -26,6 +26,7 @@ from .attributes import (
     set_attribute,
     split_group,
 )
+from .closures import rebind_function
 from .tensors import clone, clone_storage, get_layout, get_version, rebase, wrap_like
 
 LOG_LENGTH = 64  # A longer container may be a log.
@@ -120,7 +121,7 @@ class Copier:
 
         redirect = partial(self._redirect, depth=depth - 1)
         if type(value) is FunctionType:
-            return _change_closure(value, redirect)
+            return rebind_function(value, redirect, redirect)
         if type(value) is weakref.ref and redirect(value()) is not value():  # As in the handle of a hook.
             return weakref.ref(redirect(value()))
         if classify(value) is Kind.GROUP:
@@ -307,20 +308,3 @@ def _refill_dict(result: dict[Any, Any], pairs: dict[Any, Any]) -> None:
 
 def _rebuild_if_different(group: Any, members: list[Any], new_members: list[Any]) -> Any:
     return group if all(map(is_, members, new_members)) else rebuild_group(group, new_members)
-
-
-def _change_closure(function: FunctionType, change: Callable[[Any], Any]) -> FunctionType:
-    """Apply ``change`` to the outer variables and the defaults of a function. Return a new one if any differs."""
-    old_cells = function.__closure__ or ()
-    cells = []
-    for cell in old_cells:
-        contents = MISSING if cell == CellType() else cell.cell_contents
-        new_contents = change(contents)
-        cells.append(cell if new_contents is contents else CellType(new_contents))
-    defaults = change(function.__defaults__)
-    if defaults is function.__defaults__ and all(map(is_, cells, old_cells)):
-        return function
-
-    result = FunctionType(function.__code__, function.__globals__, function.__name__, defaults, tuple(cells))
-    result.__kwdefaults__ = function.__kwdefaults__
-    return result

@@ -5,11 +5,10 @@ from itertools import chain
 from operator import is_not
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from .attributes import Kind, classify, has_dict, list_slots
-from .tensors import allows_lazy_clone, are_identical, differs_from_lazy_clone, get_version
+from .tensors import are_identical, differs_from_lazy_clone, get_version, try_lazy_clone
 
 
 class Items:
@@ -45,7 +44,7 @@ class Snapshot:
         collections = list(chain.from_iterable(map(_list_collections, objects)))
         self._items = Items(collections)
         self._tensors = [each for each in objects if classify(each) is Kind.TENSOR]
-        self._lazy = list(filter(allows_lazy_clone, self._tensors)) if _are_private(objects) else []
+        self._lazy = list(filter(_is_cheap_to_watch, self._tensors)) if _are_private(objects) else []
         self._compared: list[Any] = []
 
         lazy_ids = set(map(id, self._lazy))
@@ -64,7 +63,7 @@ class Snapshot:
         """Record the current contents."""
         self._items.record()
         self._versions = list(map(get_version, self._tensors))
-        self._lazy_clones = [torch._lazy_clone(tensor.detach()) for tensor in self._lazy]
+        self._lazy_clones = list(map(_clone_cheaply, self._lazy))
         self._copies = [each.detach().clone() if isinstance(each, Tensor) else each.copy() for each in self._compared]
 
     def has_changed(self) -> bool:
@@ -82,6 +81,17 @@ def _are_private(objects: list[Any]) -> bool:
     """Return whether objects surely belong to one view. Two threads must not race to write to a lazy clone's source."""
     holders = [each for each in objects if not _has_values(each)]
     return not any(hasattr(type(each), "__deepcopy__") for each in holders)
+
+
+def _is_cheap_to_watch(tensor: Tensor) -> bool:
+    """Return whether a lazy clone can reveal writes. The first write moves the tensor, which would unpin it."""
+    return tensor.is_cpu and not tensor.is_pinned() and try_lazy_clone(tensor) is not None
+
+
+def _clone_cheaply(tensor: Tensor) -> Tensor:
+    """Return a lazy clone, or a real one if a pass has meanwhile handed the tensor's memory to NumPy, for example."""
+    lazy = try_lazy_clone(tensor)
+    return tensor.detach().clone() if lazy is None else lazy
 
 
 def _has_values(value: Any) -> bool:

@@ -62,10 +62,17 @@ def _get_bits(tensor: Tensor) -> Tensor:
     return flat.view(torch.int32 if tensor.itemsize % 4 == 0 else torch.uint8)
 
 
-def allows_lazy_clone(tensor: Tensor) -> bool:
-    """Return whether a tensor has ordinary CPU memory. That is not resizable if NumPy knows its address."""
-    storage = tensor.untyped_storage()
-    return tensor.is_cpu and storage.resizable() and not storage.is_shared() and not tensor.is_pinned()
+def try_lazy_clone(tensor: Tensor) -> Tensor | None:
+    """Return a lazy clone of a dense tensor, which shares its whole storage, or None if its memory does not allow one.
+
+    Neither the first clone of a storage nor the first write afterward is thread-safe.
+    """
+    if not tensor.untyped_storage().resizable():  # NumPy or a memory-mapped file refers to its address.
+        return None
+    try:
+        return torch._lazy_clone(tensor.detach())
+    except RuntimeError:  # The allocator does not support copy-on-write, as for shared or pinned memory.
+        return None
 
 
 def differs_from_lazy_clone(tensor: Tensor, clone: Tensor) -> bool:
@@ -85,10 +92,8 @@ def clone_storage(tensor: Tensor) -> UntypedStorage:
     The first copy must be real, because the tensor may belong to the user, and other threads may be using it.
     """
     storage: Any = tensor.untyped_storage()
-    if hasattr(storage, "is_copy") and allows_lazy_clone(tensor):
-        result: Any = torch._lazy_clone(tensor.detach()).untyped_storage()
-    else:
-        result = storage.clone()
+    lazy = try_lazy_clone(tensor) if hasattr(storage, "is_copy") and tensor.is_cpu else None
+    result: Any = storage.clone() if lazy is None else lazy.untyped_storage()
     result.is_copy = True
     return result  # type: ignore[no-any-return]
 
