@@ -236,14 +236,19 @@ def test_opaque_objects_follow_the_thread(trainer):
 def test_forward_pass_reads_what_the_backward_pass_of_its_view_has_left(trainer):
     def use(model, batch):
         model.steps += 1
+        views.append(model)
         seen.append(int(model.total))
         value = loss(model, batch)
         value.register_hook(lambda grad: model.total.data.add_(grad) * 0 + grad)
         return value
 
+    views = []
     seen = []
     fit(trainer, with_attributes(steps=0, total=torch.zeros(())), use)
-    assert seen[-1] >= 1  # Each of the four views counts its own passes.
+    views = views[-STEPS:]  # Trial passes come first.
+    assert len(set(views)) == 4
+    # An attribute that only backward passes change stays with each view, which counts its own earlier passes.
+    assert seen[-STEPS:] == [views[:index].count(view) for index, view in enumerate(views)]
 
 
 @in_process
