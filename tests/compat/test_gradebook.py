@@ -73,9 +73,10 @@ def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson
         ("2b3db846", "04", ["3", "1", "0"]),
         ("d3cc9300", "04", ["3", "1", "0"]),
         ("8aaa8b0d", "04", ["3", "1", "0"]),
+        ("184f668a", "04", ["3", "1", "0"]),
     ],
 )
-def test_grade_book_of_format_3_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):
+def test_grade_book_of_format_3_or_4_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):
     monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
     shutil.copytree(GRADEBOOKS / release, tmp_path, dirs_exist_ok=True)
     course = Course(tmp_path)
