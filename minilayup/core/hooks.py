@@ -8,6 +8,7 @@ also computes with ``weight.detach()``, whose backward pass may then read the up
 
 import weakref
 from collections.abc import Callable
+from typing import Any
 
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
@@ -54,20 +55,20 @@ class GradientHooks:
             self._on_gradients(index, self._take(index))
 
     def _register(self, leaf: nn.Parameter, index: int) -> RemovableHandle:
-        # The garbage collector cannot see a tensor's hooks, so a strong reference would leak the module.
-        weak_self = weakref.proxy(self)
+        """Make autograd call `_count` each time that it has written ``leaf.grad``."""
+        hook = call_weakly(self._count, index)
+        return leaf.register_post_accumulate_grad_hook(hook)  # type: ignore[no-any-return]
 
-        def on_gradient(leaf: Tensor) -> None:
-            weak_self._missing[index] -= 1
-            if weak_self._missing[index] == 0:
-                weak_self._complete(index)
-            elif weak_self._missing[index] < 0:
-                raise RuntimeError(
-                    f"The gradients of layer '{weak_self._names[index]}' were completed twice in one backward pass. "
-                    "Pass use_reentrant=False to activation checkpointing, and call backward() once per forward pass."
-                )
-
-        return leaf.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-any-return]
+    def _count(self, index: int, leaf: Tensor) -> None:
+        """Count down the gradients that a layer is missing."""
+        self._missing[index] -= 1
+        if self._missing[index] == 0:
+            self._complete(index)
+        elif self._missing[index] < 0:
+            raise RuntimeError(
+                f"The gradients of layer '{self._names[index]}' were completed twice in one backward pass. "
+                "Pass use_reentrant=False to activation checkpointing, and call backward() once per forward pass."
+            )
 
     def _complete(self, index: int) -> None:
         """Handle a layer whose last missing gradient has just been computed."""
@@ -89,3 +90,13 @@ class GradientHooks:
             if any(leaf.grad is not None for leaf in leaves):
                 remaining.append(index)
         return remaining[::-1]
+
+
+def call_weakly(method: Any, *first_args: Any) -> Callable[..., None]:
+    """Return a callback like ``partial(method, *first_args)`` that does not keep the method's object alive.
+
+    This only saves memory. The garbage collector cannot see a tensor's hooks, so it would never free their module.
+    """
+    owner = weakref.proxy(method.__self__)
+    name = method.__name__
+    return lambda *args: getattr(owner, name)(*first_args, *args)

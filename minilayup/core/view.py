@@ -6,13 +6,12 @@ as ``Tensor.view`` returns a new tensor on the same memory.
 """
 
 import copy
-import weakref
 from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor, nn
 
-from .hooks import GradientHooks, Grads
+from .hooks import GradientHooks, Grads, call_weakly
 from .replica import Layer, Replica
 
 Loss = Callable[[nn.Module, Any], Tensor]
@@ -84,13 +83,8 @@ class View:
         return copy.deepcopy(self.replica.module, memo=replacements)
 
     def _register_hooks(self, update: str) -> GradientHooks:
-        view = weakref.proxy(self)
-
-        def on_gradients(index: int, grads: Grads) -> None:
-            view._on_gradients(index, grads)  # Using self would create a cycle, which would keep the replica alive.
-
         names = [layer.name for layer in self.layers]
-        return GradientHooks(self.leaves, names, on_gradients, update)
+        return GradientHooks(self.leaves, names, call_weakly(self._on_gradients), update)
 
     def _copy_to_stash(self) -> None:
         for stash, layer in zip(self._stash, self.layers):
