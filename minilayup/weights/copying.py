@@ -212,8 +212,8 @@ def rebind(value: Any, memo: dict[int, Any], depth: int = 4) -> Any:
     if isinstance(value, FunctionType):  # A default argument is one step away, like an outer variable.
         return rebind_function(
             value,
-            replace_variable=partial(rebind, memo=memo, depth=depth - 1),
-            replace_defaults=partial(rebind, memo=memo, depth=depth),
+            replace_variable=lambda variable: rebind(variable, memo, depth - 1),
+            replace_defaults=lambda defaults: rebind(defaults, memo, depth),
         )
     has_changed = False
 

@@ -14,13 +14,12 @@ def rebind_function(function: FunctionType, replace_variable: Replace, replace_d
     Args:
         function: The function, which is not modified.
         replace_variable: Called with the value of each outer variable.
-        replace_defaults: Called with the tuple of positional defaults and with the dict of keyword-only ones. Either
-            may be None.
+        replace_defaults: Called with the tuple of positional defaults and with the dict of keyword-only ones, if any.
     """
     old_cells = function.__closure__ or ()
-    cells = tuple(_rebind_cell(cell, replace_variable) for cell in old_cells)
-    defaults = replace_defaults(function.__defaults__)
-    keyword_defaults = replace_defaults(function.__kwdefaults__)
+    cells = tuple([_rebind_cell(cell, replace_variable) for cell in old_cells])
+    defaults = function.__defaults__ and replace_defaults(function.__defaults__)
+    keyword_defaults = function.__kwdefaults__ and replace_defaults(function.__kwdefaults__)
     has_same_defaults = defaults is function.__defaults__ and keyword_defaults is function.__kwdefaults__
     if has_same_defaults and all(map(is_, cells, old_cells)):
         return function
