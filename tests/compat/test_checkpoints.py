@@ -18,12 +18,14 @@ from tests.compat.make_checkpoints import resume_copy
 
 CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/*.pt") if path.stem != "expected")
 FORMAT_3_JOBS = {path.parent for path in Path(__file__).parent.glob("jobs/*/*-stateful.pt")}
+# The last commits of releases 0.3 to 0.11, which have no section in the changelog.
+EARLY_RELEASES = ["1d36fb8", "bf91c5b", "62d90c3", "7840a4a", "638ff2d", "fce3862", "7263785", "ce40a4b", "7ddd3ff"]
 
 
 def test_every_release_has_checkpoints():
     counts = Counter(path.parent.name for path in CHECKPOINTS)
     commits = re.findall(r"(?m)^## .*`(\w+)`", (Path(__file__).parents[2] / "CHANGELOG.md").read_text("utf-8"))
-    assert counts == dict.fromkeys(commits, 16) | {"9e1a84e": 9, "ce1e980": 11}
+    assert counts == dict.fromkeys([*commits, *EARLY_RELEASES], 16) | {"9e1a84e": 9, "ce1e980": 11}
 
 
 @pytest.mark.sampled
