@@ -30,8 +30,7 @@ from ...core.support.model_state.attributes import (
     get_attributes,
     set_attribute,
 )
-from ...core.support.model_state.copier import Copier as CoreCopier
-from ...core.support.model_state.copier import IndependentCopier, are_items_shared, has_destructor
+from ...core.support.model_state.copier import Copier, IndependentCopier, are_items_shared, has_destructor
 from ...core.support.model_state.tensors import are_identical, clone, is_plain_tensor
 from ...weights.copying import copy_model, hash_tensors, rebind
 from ...weights.hooks import is_own_hook
@@ -54,7 +53,7 @@ _NOT_STATE = {*vars(nn.Module()), *attributes.NOT_STATE}  # Forward hooks are co
 _NOT_STATE -= {"training", "_buffers", "_non_persistent_buffers_set", "_modules"}
 
 
-class Part(NamedTuple):
+class PartName(NamedTuple):
     """The name of a module, parameter or buffer, which means another object in each copy of the model."""
 
     name: str
@@ -83,9 +82,9 @@ class ModelCopy(attributes.ModelCopy):
         self.device = device or next(model.parameters()).device
 
     @cached_property
-    def keys(self) -> dict[int, Part]:
-        """The `Part` of each module, parameter and buffer, by its ``id``."""
-        return {key: Part(name) for key, name in self.names.items()}
+    def keys(self) -> dict[int, PartName]:
+        """The `PartName` of each module, parameter and buffer, by its ``id``."""
+        return {key: PartName(name) for key, name in self.names.items()}
 
     def is_weight_view(self, value: Any) -> bool:
         """Return whether a value shares the memory of a trainable parameter. A copy of it would become stale."""
@@ -114,7 +113,7 @@ class ModelCopy(attributes.ModelCopy):
         if isinstance(owner, (list, deque, tuple)):
             return owner[key] if isinstance(key, int) and key < len(owner) else MISSING
         members = owner if isinstance(owner, dict) else get_attributes(owner)
-        return members.get(self.parts[key.name] if type(key) is Part else key, MISSING)
+        return members.get(self.parts[key.name] if type(key) is PartName else key, MISSING)
 
     def find(self, location: Location) -> Any:
         """Return the value at a location, or `MISSING`."""
@@ -279,7 +278,7 @@ def _get_format(tensor: Any) -> tuple[Any, ...]:
     return tensor.shape, tensor.dtype, tensor.device
 
 
-class _Pickler(pickle.Pickler):
+class _ValuePickler(pickle.Pickler):
     """A pickler that describes a tensor by its values. Its own pickle contains an address."""
 
     def persistent_id(self, value: Any) -> str | None:
@@ -290,11 +289,11 @@ class _Pickler(pickle.Pickler):
 
 def _pickle(value: Any) -> bytes:
     file = io.BytesIO()
-    _Pickler(file).dump(value)
+    _ValuePickler(file).dump(value)
     return file.getvalue()
 
 
-class DeviceCopier(CoreCopier):
+class DeviceCopier(Copier):
     """The core's copier, for a target that may be on another device."""
 
     source: ModelCopy
@@ -303,7 +302,7 @@ class DeviceCopier(CoreCopier):
     def __call__(self, value: Any) -> Any:
         if type(value) is torch.device and value == self.source.device:
             return self.target.device
-        return self.target.parts[value.name] if type(value) is Part else super().__call__(value)
+        return self.target.parts[value.name] if type(value) is PartName else super().__call__(value)
 
     def _redirect(self, value: Any, depth: int = 4) -> Any:
         result = super()._redirect(value, depth)
@@ -315,7 +314,7 @@ class DeviceCopier(CoreCopier):
         return clone(tensor, self.target.device)
 
 
-class Copier(DeviceCopier, IndependentCopier):
+class ChangeCopier(DeviceCopier, IndependentCopier):
     """A copier that applies the changes which `find_changes` has found in its source."""
 
     def _find_counterpart(self, value: Any) -> None:
@@ -332,7 +331,7 @@ class Copier(DeviceCopier, IndependentCopier):
         if isinstance(container, dict):
             is_shared = are_items_shared([*container.values(), *items.values()])
             for key, item in list(items.items()):
-                key = self(key) if type(key) is Part else key
+                key = self(key) if type(key) is PartName else key
                 container[key] = item if is_shared else self(item)
         else:
             container.extend(items if are_items_shared([*container, *items]) else map(self, items))
@@ -354,7 +353,7 @@ class Copier(DeviceCopier, IndependentCopier):
             elif kind == "delete":
                 getattr(owner, "__dict__", {}).pop(key, None)
             elif isinstance(owner, CONTAINERS):
-                owner[self(key) if type(key) is Part else key] = self(value)
+                owner[self(key) if type(key) is PartName else key] = self(value)
             else:
                 set_attribute(owner, key, self(value))
 
@@ -369,4 +368,4 @@ class Copier(DeviceCopier, IndependentCopier):
 
 def transfer(before: ModelCopy, after: ModelCopy, target: ModelCopy) -> None:
     """Give ``target``, whose state equals that of ``before``, the state of ``after``."""
-    Copier(after, target).apply(find_changes(before, after))
+    ChangeCopier(after, target).apply(find_changes(before, after))

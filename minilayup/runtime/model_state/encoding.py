@@ -26,7 +26,7 @@ from ...core.gpu import is_gpu
 from ...core.support.model_state.attributes import MISSING, Location, get_attributes, set_attribute
 from ...core.support.model_state.tensors import is_plain_tensor
 from ...errors import warn
-from .changes import GENERATORS, RESOURCES, Change, Copier, ModelCopy, Part, has_attributes, list_hooks
+from .changes import GENERATORS, RESOURCES, Change, ChangeCopier, ModelCopy, PartName, has_attributes, list_hooks
 
 Record = dict[str, Any]
 
@@ -51,7 +51,7 @@ def encode(changes: list[Change], source: ModelCopy) -> Record:
         cls = type(value)
         if cls in _JSON_TYPES:
             return value
-        if part := value if cls is Part else source.keys.get(id(value)):
+        if part := value if cls is PartName else source.keys.get(id(value)):
             return ["part", part.name]
         if is_plain_tensor(value):
             key = (value.shape, value.dtype, value.device, cls is not Tensor, value.requires_grad and value.is_leaf)
@@ -111,7 +111,7 @@ def _get_name(value: Any) -> str:
 def apply_record(record: Record, target: ModelCopy, get_example: Callable[[], ModelCopy]) -> None:
     """Make the changes of the result of `encode` to a copy of the model, and warn about those that cannot be made."""
     decoder = _Decoder(record, target, get_example)
-    copier = Copier(target, target)
+    copier = ChangeCopier(target, target)
     changes = []  # The copier knows values by their id, so they must stay alive.
     for kind, keys, node in json.loads(record["changes"]):
         location = tuple(decoder.decode_key(key) for key in keys)
@@ -152,13 +152,13 @@ class _Decoder:
             self._tensors.append(iter([_wrap_tensor(t.detach(), *flags) for t in tensors] if any(flags) else tensors))
 
     def decode_key(self, node: Any) -> Any:
-        return Part(node[1]) if isinstance(node, list) and node[0] == "part" else self.decode(node, ("",))
+        return PartName(node[1]) if isinstance(node, list) and node[0] == "part" else self.decode(node, ("",))
 
     def copy_hooks(self, location: Location, count: int) -> None:
         example = self._get_example()
         module = example.modules.get(location[0])
         if module is not None and len(list_hooks(module)) == count:
-            Copier(example, self._target).apply([Change("hooks", location, module)])
+            ChangeCopier(example, self._target).apply([Change("hooks", location, module)])
         else:
             self.lost.append(location)
 
@@ -240,4 +240,6 @@ class _Decoder:
             owner, value = value, example.get(value, key)
             if value is MISSING and isinstance(owner, (list, deque, dict)) and owner:
                 value = next(reversed(owner.values() if isinstance(owner, dict) else owner))
-        return Copier(example, self._target)(value) if name in (_get_name(value), type(value).__name__) else MISSING
+        if name not in (_get_name(value), type(value).__name__):
+            return MISSING
+        return ChangeCopier(example, self._target)(value)

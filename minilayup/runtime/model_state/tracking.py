@@ -14,13 +14,12 @@ import torch
 from torch import Tensor, nn
 
 from ...core.gpu import synchronize
-from ...core.support.model_state import tracking
-from ...core.support.model_state.tracking import ViewState
+from ...core.support.model_state.tracking import ThreadState, ViewState
 from ...weights.hooks import is_own_hook
 from ...weights.replica import Replica
 from ..scheduling.clocks import VirtualClock
 from ..scheduling.threads import Clock, Program
-from .changes import HOOK_TABLES, Copier, DeviceCopier, ModelCopy, find_changes
+from .changes import HOOK_TABLES, ChangeCopier, DeviceCopier, ModelCopy, find_changes
 from .encoding import Record, apply_record, encode
 
 PASS_TIMEOUT = 60.0  # Seconds that a reader waits for the end of a forward pass, which may be hung.
@@ -41,7 +40,7 @@ class _ViewCopier(DeviceCopier):
         result.update(own | others)
 
 
-class ThreadState(tracking.ThreadState):
+class ResumableThreadState(ThreadState):
     """The core's state of one thread, which can also come from a checkpoint and be read without waiting.
 
     Args:
@@ -132,7 +131,7 @@ class TrackedLoss:
 
 
 class ModelStates:
-    """The `ThreadState` objects of a run.
+    """The `ResumableThreadState` objects of a run.
 
     Args:
         model: The model before training.
@@ -150,11 +149,11 @@ class ModelStates:
         self._model = model
         self._clock = clock
         self._example: ModelCopy | None = None
-        self._workers: dict[int, dict[Key, ThreadState]] = {}
-        self._by_thread: dict[tuple[int, int], ThreadState] = {}
+        self._workers: dict[int, dict[Key, ResumableThreadState]] = {}
+        self._by_thread: dict[tuple[int, int], ResumableThreadState] = {}
         self._positions: dict[int, tuple[int, int]] = {}  # For each thread's index, its worker and its position there.
         self._is_lost: Sequence[int] = ()
-        self._sent: dict[ThreadState, ModelCopy] = {}
+        self._sent: dict[ResumableThreadState, ModelCopy] = {}
 
     @cached_property
     def initial(self) -> ModelCopy:
@@ -170,7 +169,7 @@ class ModelStates:
             self._positions[program.index] = worker, counts[worker]
             counts[worker] += 1
 
-    def get_own(self, layer: int, device: torch.device) -> ThreadState:
+    def get_own(self, layer: int, device: torch.device) -> ResumableThreadState:
         """Return the calling thread's state for the block of the model that starts at a layer."""
         thread = self._clock.program.index
         if (thread, layer) not in self._by_thread:
@@ -180,8 +179,8 @@ class ModelStates:
             state.is_saving = isinstance(self._clock, VirtualClock) and worker == 0 and len(self._positions) > 1
         return self._by_thread[thread, layer]
 
-    def _get(self, worker: int, key: Key, device: torch.device) -> ThreadState:
-        state = ThreadState(self.initial, device, 0 if isinstance(self._clock, VirtualClock) else PASS_TIMEOUT)
+    def _get(self, worker: int, key: Key, device: torch.device) -> ResumableThreadState:
+        state = ResumableThreadState(self.initial, device, 0 if isinstance(self._clock, VirtualClock) else PASS_TIMEOUT)
         return self._workers.setdefault(worker, {}).setdefault(key, state)
 
     def get_survivor(self) -> int | None:
@@ -197,7 +196,7 @@ class ModelStates:
             with state.read() as source:
                 if source is not None and (changes := find_changes(self.initial, source)):
                     target = target or ModelCopy(model)
-                    Copier(source, target).apply(changes)
+                    ChangeCopier(source, target).apply(changes)
         return model
 
     def finish(self) -> None:
@@ -220,7 +219,7 @@ class ModelStates:
                 saved[index] = {f"{key[0]} {key[1]}": self._encode(states[key], is_update) for key in list(states)}
         return saved
 
-    def _encode(self, state: ThreadState, is_update: bool) -> Record | None:
+    def _encode(self, state: ResumableThreadState, is_update: bool) -> Record | None:
         before = self._sent.get(state, self.initial) if is_update else self.initial
         with state.read() as source:
             if source is None or not (changes := find_changes(before, source)):
@@ -229,7 +228,7 @@ class ModelStates:
             if is_update:
                 if state not in self._sent:
                     self._sent[state] = self.initial.duplicate(source.device)
-                Copier(source, self._sent[state]).apply(changes)
+                ChangeCopier(source, self._sent[state]).apply(changes)
             return record
 
     def load(self, saved: Saved, is_update: bool = False) -> None:

@@ -12,7 +12,7 @@ from torch import nn
 
 from minilayup.core.support.model_state.copier import LOG_LENGTH
 from minilayup.host.packing import pack, unpack
-from minilayup.runtime.model_state.changes import Copier, ModelCopy, find_changes, transfer
+from minilayup.runtime.model_state.changes import ChangeCopier, ModelCopy, find_changes, transfer
 from minilayup.runtime.model_state.encoding import apply_record, encode
 
 
@@ -73,7 +73,7 @@ def test_random_edits_arrive(seed):
 
         changes = find_changes(sent, view)
         apply_record(encode(changes, view), received, None)
-        Copier(view, sent).apply(changes)
+        ChangeCopier(view, sent).apply(changes)
         assert [get_state(each) == expected for each in (view, direct, decoded, sent, received)] == [True] * 5
     assert get_state(initial) == get_state(ModelCopy(model))
 

@@ -192,7 +192,7 @@ def test_evaluation_does_not_see_a_forward_pass_in_flight(method):
 
 def test_evaluation_waits_for_a_forward_pass_on_the_real_clock(monkeypatch):
     is_read, is_inside = threading.Event(), threading.Event()
-    read_state = tracking.ThreadState.read
+    read_state = tracking.ResumableThreadState.read
     passes = itertools.count()
 
     def observe(state):
@@ -208,7 +208,7 @@ def test_evaluation_waits_for_a_forward_pass_on_the_real_clock(monkeypatch):
         elif threading.current_thread() is not threading.main_thread():
             assert is_inside.wait(60)
 
-    monkeypatch.setattr(tracking.ThreadState, "read", observe)
+    monkeypatch.setattr(tracking.ResumableThreadState, "read", observe)
     seen = []
     task = make_task(Toggled, lambda model, batch: toggle(model, batch, wait), accuracy=observe_in(seen))
     train(task, lu.LayUp(2), engine="threads", evaluate_every=3 * BATCH)

@@ -4,13 +4,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from .attributes import LARGE_BYTES, MISSING, NOT_STATE, Attribute, Kind, ModelCopy, classify, is_empty_table, walk
-from .snapshots import Items, Snapshot
+from .snapshots import ContentSnapshot, Items
 
 LARGE_ITEMS = 10_000  # More items than this take too long to compare for every batch.
 
 
 @dataclass(eq=False)
-class Group:
+class AttributeGroup:
     """Attributes that have objects in common, as when many modules refer to one configuration.
 
     Attributes:
@@ -33,13 +33,13 @@ class ChangeDetector:
     """
 
     def __init__(self, copy: ModelCopy) -> None:
-        self.large: list[Group] = []
+        self.large: list[AttributeGroup] = []
         self.untracked: set[Attribute] = set()
         self._copy = copy
         self._assigned = {name: dict(vars(module)) for name, module in copy.modules.items()}
         # A quick test for any assignment. Only then does the slower comparison with _assigned find the attributes.
         self._values = Items([vars(module).values() for module in copy.modules.values()])
-        self._snapshots: dict[Group, Snapshot] = {}
+        self._snapshots: dict[AttributeGroup, ContentSnapshot] = {}
 
         self._empty_tables = [value for attribute, value in copy.iter_values() if is_empty_table(attribute, value)]
         for group in _find_groups(copy):
@@ -67,8 +67,8 @@ class ChangeDetector:
             if group.attributes <= attributes or group in self.large:
                 del self._snapshots[group]
 
-    def _watch(self, group: Group) -> None:
-        snapshot = Snapshot(group.objects)
+    def _watch(self, group: AttributeGroup) -> None:
+        snapshot = ContentSnapshot(group.objects)
         self._snapshots[group] = snapshot
         exceeds_limit = snapshot.bytes > LARGE_BYTES or snapshot.items > LARGE_ITEMS
         is_large = exceeds_limit and not group.has_parts
@@ -86,7 +86,7 @@ class ChangeDetector:
         attributes = set()
         for attribute, value in self._copy.iter_values():
             if id(value) in filled:
-                self._snapshots[Group({attribute}, [value])] = Snapshot([value])
+                self._snapshots[AttributeGroup({attribute}, [value])] = ContentSnapshot([value])
                 attributes.add(attribute)
         return attributes
 
@@ -103,14 +103,14 @@ class ChangeDetector:
         return changed
 
 
-def _find_groups(copy: ModelCopy) -> list[Group]:
+def _find_groups(copy: ModelCopy) -> list[AttributeGroup]:
     """Group the attributes that hold anything that can change."""
-    groups: dict[int, Group] = {}  # By the id of each object, and of each tensor's storage.
+    groups: dict[int, AttributeGroup] = {}  # By the id of each object, and of each tensor's storage.
     known = set(copy.names)
     for attribute, value in copy.iter_values():
         if is_empty_table(attribute, value):
             continue
-        group = Group({attribute})
+        group = AttributeGroup({attribute})
         for _, member in walk(value, known):
             if id(member) in copy.names:
                 group.has_parts = True
@@ -123,7 +123,7 @@ def _find_groups(copy: ModelCopy) -> list[Group]:
     return list(dict.fromkeys(groups.values()))
 
 
-def _merge(group: Group, other: Group, groups: dict[int, Group]) -> Group:
+def _merge(group: AttributeGroup, other: AttributeGroup, groups: dict[int, AttributeGroup]) -> AttributeGroup:
     """Move the contents of a group into another one, and return that."""
     if group is not other:
         other.attributes |= group.attributes

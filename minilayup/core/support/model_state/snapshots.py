@@ -30,7 +30,7 @@ class Items:
         return any(map(is_not, chain.from_iterable(self._collections), self._items))
 
 
-class Snapshot:
+class ContentSnapshot:
     """A record of the items, attributes and values of some objects.
 
     Attributes:

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from .attributes import Attribute, Kind, Location, ModelCopy, classify
-from .changes import ChangeDetector, Group, list_ids
+from .changes import AttributeGroup, ChangeDetector, list_ids
 from .copier import Copier
 from .tensors import are_identical
 
@@ -56,7 +56,7 @@ class ThreadState:
         self._by_forward: set[Attribute] = set()  # The attributes that forward passes have changed.
         self._by_backward: set[Attribute] = set()  # Those that have changed between a view's forward passes.
         self._uncertain: set[Attribute] = set()  # Those that a forward pass may have changed.
-        self._large: dict[int, Group] = {}  # The group of each object that is too large to copy, by its id.
+        self._large: dict[int, AttributeGroup] = {}  # The group of each object that is too large to copy, by its id.
         self._large_locations: dict[int, Location] = {}  # A copy that shares such an object treats it as an original.
         self._known_views: weakref.WeakSet[ViewState] = weakref.WeakSet()
 
@@ -168,7 +168,7 @@ class ThreadState:
                     self._add_large(self.saved.originals[location], location, group)
         view.model_copy.locations.update(self._large_locations)
 
-    def _add_large(self, value: Any, location: Location, group: Group) -> None:
+    def _add_large(self, value: Any, location: Location, group: AttributeGroup) -> None:
         self._large.update(dict.fromkeys(list_ids(value), group))
         self._large_locations[id(value)] = location
 
