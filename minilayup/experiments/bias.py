@@ -31,7 +31,7 @@ __all__ = ["Bias", "gradient_bias", "measure_sharpness"]
 
 
 @dataclass(frozen=True)
-class Sample:
+class GradientComparison:
     """One comparison of a layer's applied gradient with the gradient recomputed at the current weights.
 
     Attributes:
@@ -64,7 +64,7 @@ class Bias:
     """
 
     result: Result
-    samples: list[Sample]
+    samples: list[GradientComparison]
     seconds: float
 
     def cosine(self, layer: int | None = None) -> float:
@@ -98,7 +98,7 @@ def gradient_bias(task: Task, method: Method, *, every: int = 10, **options: Any
     """
     positive_int("every", every)
     recomputed: dict[int, dict[int, Grads]] = {}  # Indexed by batch, then by layer.
-    samples: list[Sample] = []
+    samples: list[GradientComparison] = []
     durations: list[float] = []
 
     def on_gradients(view: View, layer: Layer, grads: Grads) -> None:
@@ -119,7 +119,7 @@ def gradient_bias(task: Task, method: Method, *, every: int = 10, **options: Any
         fresh_norm = float(fresh.norm())
         if 0 < applied_norm < math.inf and fresh_norm:  # A zero gradient has no direction.
             cosine = float(applied @ fresh) / (applied_norm * fresh_norm)
-            samples.append(Sample(batch, layer.index, cosine=cosine, norm=applied_norm / fresh_norm))
+            samples.append(GradientComparison(batch, layer.index, cosine=cosine, norm=applied_norm / fresh_norm))
         durations.append(time.perf_counter() - start)
 
     result = train(task, instrument(method, on_gradients), **options)

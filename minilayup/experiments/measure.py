@@ -15,7 +15,7 @@ from ..errors import positive_int
 from ..runtime.method import Method
 from ..runtime.run import Run
 from ..runtime.scheduling.threads import Program
-from ..runtime.scheduling.trace import Event, Trace
+from ..runtime.scheduling.trace import Trace, TraceEvent
 from ..runtime.view import View
 from ..weights.hooks import Grads
 from ..weights.replica import Layer
@@ -59,7 +59,7 @@ def ages(trace: Trace, skip: int = 0) -> list[list[float]]:
         skip: Number of initial batches to ignore, because threads start in lockstep.
     """
     ready_times = {(event.layer, event.batch): event.end for event in trace.events("backward")}
-    reads: dict[tuple[int, int], list[Event]] = {}  # A forward event starts when its layer is read.
+    reads: dict[tuple[int, int], list[TraceEvent]] = {}  # A forward event starts when its layer is read.
     for event in trace.events("forward"):
         reads.setdefault((event.layer, event.program), []).append(event)
 
@@ -78,7 +78,7 @@ def ages(trace: Trace, skip: int = 0) -> list[list[float]]:
     return ages_by_layer
 
 
-def batch_intervals(events: Iterable[Event]) -> list[tuple[float, float]]:
+def batch_intervals(events: Iterable[TraceEvent]) -> list[tuple[float, float]]:
     """Return the start of each batch's forward pass and the end of its backward pass, in chronological order."""
     starts: dict[int, float] = {}
     ends: dict[int, float] = {}

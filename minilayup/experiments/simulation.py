@@ -17,7 +17,7 @@ from ..runtime.costs import BUCKET_BYTES, HostCosts
 from ..runtime.method import Method
 from ..runtime.run import Run
 from ..runtime.scheduling.stragglers import Slow
-from ..runtime.scheduling.trace import Event, Trace
+from ..runtime.scheduling.trace import Trace, TraceEvent
 from ..runtime.view import AUXILIARY, INPUT_GRADIENTS
 from ..task import Task
 from ..trainer.engines.in_process import Virtual
@@ -228,13 +228,13 @@ def _scale_links(link: Any, scale: float) -> Any:
     return replace(link, bandwidth=link.bandwidth / scale)
 
 
-def _measure_steady_state(events: list[Event]) -> tuple[float, float]:
+def _measure_steady_state(events: list[TraceEvent]) -> tuple[float, float]:
     """Return the batches per second and the mean fraction of waiting, over the second half of each thread's batches.
 
     Each thread is timed until its own last event, because at the end of a short run the others wait for a straggler.
     """
     last_thread = {event.batch: event.program for event in events if event.kind == "backward"}
-    timelines: dict[int, list[Event]] = {}
+    timelines: dict[int, list[TraceEvent]] = {}
     for event in events:
         timelines.setdefault(event.program, []).append(event)
 

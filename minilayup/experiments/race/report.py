@@ -13,7 +13,7 @@ from matplotlib.ticker import MaxNLocator, PercentFormatter
 
 from ...display import plotting
 from ...display.table import Table
-from ...runtime.scheduling.trace import Event
+from ...runtime.scheduling.trace import TraceEvent
 from ...trainer.results.result import Result
 from ..comparison import COLUMN_LEGEND, Comparison
 from ..sweep import Sweep
@@ -182,7 +182,7 @@ def _seconds_per_batch(run: Result) -> float:
     return run.workers * run.seconds / batches
 
 
-def _separate_delays(run: Result) -> Iterator[Event]:
+def _separate_delays(run: Result) -> Iterator[TraceEvent]:
     """Yield a run's events, with a straggler's delay as "slowed" events on either clock.
 
     The wall clock records the delay after each pass. The virtual clock stretches each layer's part of the pass instead.
@@ -198,7 +198,7 @@ def _separate_delays(run: Result) -> Iterator[Event]:
             yield event
 
 
-def _draw_events(axes: Axes, events: list[Event], start: float) -> None:
+def _draw_events(axes: Axes, events: list[TraceEvent], start: float) -> None:
     """Draw a run's trace events with one lane per thread and times relative to ``start``."""
     for kind, style in BAR_STYLES.items():
         if spans := [(event.program, event.start - start, event.end - start) for event in events if event.kind == kind]:

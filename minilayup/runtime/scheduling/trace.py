@@ -16,7 +16,7 @@ NO_LAYER = -1
 WAITING_KINDS = ("all-reduce", "transfer")  # A thread is idle during these events.
 
 
-class Event(NamedTuple):
+class TraceEvent(NamedTuple):
     """One interval of work by one thread.
 
     Attributes:
@@ -57,7 +57,7 @@ class Event(NamedTuple):
         return self.version - 1 - self.read
 
 
-RawEvent = tuple[int, int, str, int, int, int, int, float, float]  # The fields of an `Event`, in order.
+RawEvent = tuple[int, int, str, int, int, int, int, float, float]  # The fields of an `TraceEvent`, in order.
 
 
 class Trace:
@@ -81,7 +81,7 @@ class Trace:
     def record(self, event: RawEvent) -> None:
         """Append an event to its thread's ring buffer. Only that thread may make this call.
 
-        The event is a plain tuple in the field order of `Event`. The garbage collector soon stops tracking plain
+        The event is a plain tuple in the field order of `TraceEvent`. The garbage collector soon stops tracking plain
         tuples, whereas it would keep scanning named tuples.
         """
         program = event[1]
@@ -121,9 +121,9 @@ class Trace:
             self._counts[program] = count
             self._staleness[program] = [Counter(dict(histogram)) for histogram in staleness]
 
-    def events(self, kind: str | None = None) -> list[Event]:
+    def events(self, kind: str | None = None) -> list[TraceEvent]:
         """Return the retained trace events sorted by start time, optionally only those of one ``kind``."""
-        events = (Event._make(fields) for ring in self._rings for fields in tuple(ring))
+        events = (TraceEvent._make(fields) for ring in self._rings for fields in tuple(ring))
         selected = (event for event in events if kind in (None, event.kind))
         return sorted(selected, key=lambda event: (event.start, event.end))
 

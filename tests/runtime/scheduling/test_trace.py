@@ -12,13 +12,13 @@ import torch
 import minilayup as lu
 from minilayup.runtime.run import Run
 from minilayup.runtime.scheduling.threads import Program
-from minilayup.runtime.scheduling.trace import Event, Trace
+from minilayup.runtime.scheduling.trace import Trace, TraceEvent
 from minilayup.runtime.view import View
 from tests.trainer.results.helpers import BATCHES, train
 
 
 def make_event(kind: str = "write", program: int = 0, layer: int = 0, read: int = 0, version: int = 1, at: float = 0):
-    return Event(
+    return TraceEvent(
         worker=program,
         program=program,
         kind=kind,
@@ -60,7 +60,7 @@ def test_events_are_complete_and_in_order(method: lu.Method, engine: str) -> Non
 def test_each_batch_runs_forward_then_backward_then_update(method: lu.Method) -> None:
     trace = train(method).trace
 
-    def select(kind: str, batch: int) -> list[Event]:
+    def select(kind: str, batch: int) -> list[TraceEvent]:
         return [event for event in trace.events(kind) if event.batch == batch]
 
     for batch in range(BATCHES):
