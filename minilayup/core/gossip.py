@@ -40,7 +40,7 @@ def average(mine: Tensor, theirs: Tensor, scale: Tensor | float = 1.0) -> None:
 
     The sender's thread runs both halves. ``scale`` is the peer's `Layer.gossip_scale`.
     """
-    # Between two GPUs, each .to() launches a transfer without blocking the thread. On one device, it does nothing.
+    # Between two GPUs, each .to() launches a transfer and does not wait for it. On one device, it does nothing.
     sent = mine.to(theirs.device)
     difference = merge_weights(theirs, sent, scale)
     reply = difference.to(mine.device)

@@ -2,7 +2,7 @@
 
 A thread only *launches* GPU work: it appends a kernel to its current stream on that GPU and continues immediately.
 Kernels on one stream run in order. Different streams are unordered unless one waits for the other, and such a wait does
-not block the thread. Four rules order the work of a run, and everything else may overlap:
+not hold up the thread. Four rules order the work of a run, and everything else may overlap:
 
 1. Each thread has its own stream (`bind_to_stream`), so that the workers do not queue behind each other.
 2. Each view has its own stream too (`GPUView`), because autograd runs a backward pass on the stream of its forward
@@ -72,7 +72,7 @@ def use_stream(stream: Stream, *others: Stream) -> Iterator[None]:
 
 
 def synchronize(devices: Iterable[torch.device]) -> None:
-    """Block until the work of all streams on ``devices`` has completed."""
+    """Wait until the work of all streams on ``devices`` has completed."""
     for device in select_gpus(devices):
         torch.get_device_module(device).synchronize(device)
 

@@ -1,7 +1,7 @@
 """Training threads: how they start, wait for each other and stop.
 
 Python threads train in parallel because PyTorch releases the GIL while it computes. Python cannot kill a thread, so
-each must stop by itself. Every wait for another thread's result therefore goes through `ThreadGroup.block`, which
+each must stop by itself. Every wait for another thread's result therefore goes through `ThreadGroup.suspend`, which
 raises `Stop` once any thread has failed. It also notices when no thread is left to end the wait.
 """
 
@@ -34,7 +34,7 @@ class ThreadGroup:
     """A set of threads that stop together at the first error.
 
     Attributes:
-        lock: Lock to hold around `block` and `wake`. It protects queues and all-reduces, but not the weights.
+        lock: Lock to hold around `suspend` and `wake`. It protects queues and all-reduces, but not the weights.
         stopped: Whether `stop` has been called.
         error: First exception in any thread, or None.
     """
@@ -43,9 +43,9 @@ class ThreadGroup:
         self.lock = threading.RLock()
         self.stopped = False
         self.error: BaseException | None = None
-        self._conditions: dict[object, list[threading.Condition]] = {}  # For each key, one per blocked thread.
+        self._conditions: dict[object, list[threading.Condition]] = {}  # For each key, one per waiting thread.
         self._alive = 0
-        self._blocked = 0
+        self._waiting = 0
         self._failed_at = 0.0
         self._is_stuck = False
 
@@ -73,25 +73,25 @@ class ThreadGroup:
         if self.error is not None:
             raise self.error
 
-    def block(self, key: object) -> None:
+    def suspend(self, key: object) -> None:
         """Suspend the calling thread until ``wake(key)``. The caller holds ``lock``, which is released meanwhile.
 
         ``key`` is the object that the thread waits for, such as a queue.
         """
         self.check()
-        if self._blocked + 1 >= self._alive:  # No other thread could wake this one.
+        if self._waiting + 1 >= self._alive:  # No other thread could wake this one.
             raise Deadlock(DEADLOCK_MESSAGE)
         condition = threading.Condition(self.lock)
         self._conditions.setdefault(key, []).append(condition)
-        self._blocked += 1
+        self._waiting += 1
         condition.wait()
         self.check()
 
     def wake(self, key: object) -> None:
-        """Resume all threads that are blocked on ``key``."""
+        """Resume all threads that wait for ``key``."""
         with self.lock:
             for condition in self._conditions.pop(key, ()):
-                self._blocked -= 1
+                self._waiting -= 1
                 condition.notify()
 
     def stop(self) -> None:
@@ -138,9 +138,9 @@ class ThreadGroup:
             self._remove_thread()
 
     def _remove_thread(self) -> None:
-        """Count the calling thread as ended, which may leave no thread to wake the blocked threads."""
+        """Count the calling thread as ended, which may leave no thread to wake the waiting ones."""
         self._alive -= 1
-        if self._alive > 0 and self._blocked == self._alive:
+        if self._alive > 0 and self._waiting == self._alive:
             self._fail(Deadlock(f"A thread has ended. {DEADLOCK_MESSAGE}"))
 
     def _fail(self, error: BaseException) -> None:
@@ -167,18 +167,18 @@ class Queue[Item]:
         self._items: deque[Item] = deque()
 
     def put(self, item: Item) -> None:
-        """Append an item without blocking."""
+        """Append an item without waiting."""
         with self._threads.lock:
             self._items.append(item)
             self._threads.wake(self)
 
     def get(self) -> Item:
-        """Remove and return the oldest item, blocking until there is one. Raise `EOFError` if none will come."""
+        """Remove and return the oldest item, waiting until there is one. Raise `EOFError` if none will come."""
         with self._threads.lock:
             while not self._items:
                 if self._producers == 0:
                     raise EOFError("The queue is closed and empty.")
-                self._threads.block(self)
+                self._threads.suspend(self)
             return self._items.popleft()
 
     def close(self) -> None:

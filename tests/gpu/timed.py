@@ -64,9 +64,9 @@ class ControlledClock(clocks.VirtualClock, clocks.RealClock):
         assert self.launch_lock._owner is None, "A thread waits for its GPU, and keeps the others from launching."
         super()._switch()
 
-    def block(self, key):
+    def suspend(self, key):
         self.launch_lock.leave()
-        super().block(key)
+        super().suspend(key)
 
     def sleep(self, seconds):
         self.launch_lock.leave()
@@ -91,7 +91,7 @@ class ControlledClock(clocks.VirtualClock, clocks.RealClock):
             if self._evaluator is self.program:
                 self.on_pause()
             else:
-                self.block("resumed")
+                self.suspend("resumed")
 
 
 @contextmanager

@@ -233,7 +233,7 @@ class VirtualClock(Clock):
     def call_later(self, seconds: float, action: Callable[[], None]) -> None:
         heapq.heappush(self._ready, (self._time + seconds, next(self._order), action))
 
-    def block(self, key: object) -> None:
+    def suspend(self, key: object) -> None:
         self.check()
         waiting = self._waiting.setdefault(key, deque())
         waiting.append(self.program)
@@ -312,7 +312,7 @@ class VirtualClock(Clock):
                     entry()
                 except BaseException as error:
                     self._fail(error, "while delivering a message")
-        if self.stopped:  # Resume the blocked threads one by one, so that each can raise Stop and exit.
+        if self.stopped:  # Resume the waiting threads one by one, so that each can raise Stop and exit.
             for waiting in self._waiting.values():
                 if waiting:
                     return waiting.popleft()
