@@ -17,12 +17,13 @@ Read the files in this order:
 
 1. ``methods``: synchronous SGD, Hogwild!, PD-ASGD and LayUp, one function each.
 2. ``run``: the operations that these functions call, and `train`.
-3. ``replica``, ``view`` and ``hooks``: shared weights, and updates during the backward pass.
-4. ``threads``: how threads start, wait and stop.
-5. ``all_reduce`` and ``gossip``: synchronous and asynchronous communication.
+3. ``replica`` and ``gossip``: the weights, and averaging a layer with a peer.
+4. ``view`` and ``hooks``: computing with shared weights, and updates during the backward pass.
+5. ``threads`` and ``all_reduce``: how threads start, wait and stop, and synchronous averaging.
 6. ``gpu`` and ``batches``: the CUDA streams that let all of this overlap, and moving data to a GPU.
 
-You can skip the folder ``support``, which deals with wrong arguments and unusual models.
+You can skip the folder ``support``, which deals with wrong arguments and unusual models. In a debugger, step over the
+lines that call it.
 
 This folder can be copied into another project. `minilayup.train` passes its own run, which has more features, to the
 same four functions. Short helpers such as ``Layer._allocate`` exist so that subclasses outside this folder can

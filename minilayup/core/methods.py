@@ -4,11 +4,12 @@ In an asynchronous method, other threads update the weights while a gradient is 
 the gradient's *staleness*. The methods differ in who shares a replica, and in when each layer is updated.
 
 Each call of ``run.replica``, ``run.view`` or ``run.queue`` creates a new one. ``run.write`` applies the SGD step to one
-layer, ``run.step`` applies it to several, and ``run.put`` averages one layer with another worker's copy.
+layer, and ``run.step`` applies it to several. ``run.put`` averages one layer with another worker's copy, which changes
+both.
 
 The options ``update`` and ``weights`` have two values each. ``update="layer"`` updates each layer during the backward
-pass, and ``update="block"`` updates them all after it. With ``weights="live"``, the backward pass reads the newest
-weights, and with ``weights="stashed"`` those of its forward pass.
+pass, and ``update="block"`` updates the whole model after it. With ``weights="live"``, the backward pass reads the
+newest weights, and with ``weights="stashed"`` those of its forward pass.
 
 To add a method, write such a function and pass it to `train`. Compute with ``view.forward`` and ``view.backward``, and
 let ``run.write`` take the optimizer's place. To change weights yourself, write in place to ``layer.flat``, the tensor

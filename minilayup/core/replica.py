@@ -20,8 +20,9 @@ class Layer:
         flat: One 1-D tensor that stores the values of all parameters, so that gossip sends one tensor per layer.
         layouts: Shape and stride of each parameter.
         tensors: One tensor per parameter, sharing the memory of ``flat``. Writing to either changes the weights.
-        gossip_scale: Factor for gossip that arrives at this layer, which ``gossip.py`` explains. It is 0.5 while the
-            layer is itself being sent, and otherwise 1. It is a tensor because only a GPU knows when that is.
+        gossip_scale: 0.5 while the layer is being sent to a peer, and otherwise 1. It keeps two workers that send at
+            once from swapping their weights, as the next file, ``gossip.py``, explains. It is a tensor because on a
+            GPU, only the device knows when a send is in progress.
     """
 
     def __init__(self, index: int, name: str, parameters: list[nn.Parameter]) -> None:

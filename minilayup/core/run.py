@@ -118,11 +118,12 @@ class Run:
         self.threads = ThreadGroup()
         self.started = 0
         self._guards = Guards(self.model, self.threads)  # Support for unusual models, which no method relies on.
-        self._iterator = self._guards.iterate(self.data)
+        self._iterator = itertools.islice(self.data, None)  # Like iter(), but once it has ended, it never restarts.
         self._iterator_lock = threading.Lock()
         self._assigned: list[deque[Any]] = [deque() for _ in range(self.workers)]
         self._momentum_buffers: dict[Layer, list[Tensor]] = {}
         self._rngs = [random.Random(f"worker {worker} of seed {self.seed}") for worker in range(self.workers)]
+        self._gpus = list(gpu.select_gpus(self.devices))
         self._side_streams = gpu.SideStreams()
         self._all_reduce = AllReduce(self.threads, self.workers)
 
@@ -170,44 +171,54 @@ class Run:
 
     def batches(self, worker: int) -> Iterator[Any]:
         """Yield batches for an asynchronous method: always the next unused one, so a faster worker gets more."""
-        return self._assign_batches(worker, [worker])
+        while True:
+            self._prepare_for_batch()
+            with self._iterator_lock:
+                loaded = self._load_batches([worker])
+            if not loaded:
+                return
+            yield loaded[0]
 
     def rounds(self, worker: int) -> Iterator[Any]:
         """Yield batches for a method that calls `all_reduce`: every worker gets one per round.
 
         All workers therefore get the same number. Batches that do not fill the last round are dropped.
         """
-        return self._assign_batches(worker, range(self.workers))
-
-    def _assign_batches(self, worker: int, group: Sequence[int]) -> Iterator[Any]:
-        """Yield a worker's batches. When it has none left, load a new one for each worker in ``group``."""
+        own = self._assigned[worker]
         while True:
-            self.threads.check()  # Ends this thread if another one has failed.
-            self._wait_for_gpu()  # Otherwise a worker would take batches as fast as it can queue their GPU work.
+            self._prepare_for_batch()
             with self._iterator_lock:
-                if not self._assigned[worker]:
-                    has_loaded = self._load_batches(group)
-                    if not has_loaded:
-                        return
-                batch = self._assigned[worker].popleft()
+                if not own:  # The first worker to reach a round loads it for all.
+                    for assigned, batch in zip(self._assigned, self._load_batches(range(self.workers))):
+                        assigned.append(batch)
+                if not own:
+                    return
+                batch = own.popleft()
             yield batch
 
-    def _load_batches(self, group: Sequence[int]) -> bool:
-        """Move the next batches to the devices of the workers in ``group``, and return whether there were enough."""
-        batches = list(itertools.islice(self._iterator, len(group)))
-        if len(batches) < len(group):
-            return False
-        for worker, batch in zip(group, batches):
+    def _prepare_for_batch(self) -> None:
+        self.threads.check()  # Ends this thread if another one has failed.
+        self._wait_for_gpu()  # Otherwise a worker would take batches as fast as it can queue their GPU work.
+
+    def _load_batches(self, workers: Sequence[int]) -> list[Any]:
+        """Return the next batch for each of the workers, on its device, or an empty list if too few remain."""
+        with self._guards.turns.lock:
+            batches = list(itertools.islice(self._iterator, len(workers)))
+        if len(batches) < len(workers):
+            return []
+
+        loaded = []
+        for worker, batch in zip(workers, batches):
             if self.on_batch is not None:
                 self.on_batch(self.started, self)
             self.started += 1
-            self._assigned[worker].append(to_device(batch, self.device(worker)))
+            loaded.append(to_device(batch, self.device(worker)))
         self._wait_for_gpu()  # Other threads will use the batches, and whatever else the iterator has computed.
-        return True
+        return loaded
 
     def _wait_for_gpu(self) -> None:
         """Wait until the GPUs have finished the work that this thread has queued."""
-        for device in gpu.select_gpus(self.devices):
+        for device in self._gpus:
             gpu.get_current_stream(device).synchronize()
 
     # Updates
@@ -215,7 +226,8 @@ class Run:
     def write(self, view: View, layer: Layer, grads: Grads) -> None:
         """Update one layer with an SGD step, in place and without a lock.
 
-        ``view`` is unused. It lets this function serve as the ``on_layer`` callback of a view.
+        The arguments are those of ``on_layer``, so this function can be a view's callback. ``view`` tells which batch
+        the gradients belong to. That matters only in `minilayup.train`, whose learning rate depends on the batch.
         """
         for index, grad in enumerate(grads):
             if grad is None:
@@ -248,12 +260,17 @@ class Run:
 
     def draw_peer(self, worker: int, probability: float) -> int | None:
         """Return another worker with the given probability, and otherwise None."""
-        checks.check_fraction("probability", probability)
+        if not isinstance(probability, (int, float)) or not 0 <= probability <= 1:
+            raise ValueError(f"probability={probability!r} is not allowed. Pass a number from 0 to 1.")
         peers = [peer for peer in range(self.workers) if peer != worker]
         return gossip.draw_peer(peers, self._rngs[worker], probability)
 
     def put(self, worker: int, peer: int, layer: Layer) -> None:
-        """Average a layer of ``worker`` with that of ``peer``. Both change, but the peer runs no code."""
+        """Move a layer of ``worker`` and that of ``peer`` to their average.
+
+        *Put* is the term for one-sided communication, as in MPI: the sender does all the work, and the peer runs no
+        code. Unlike a plain put, this also brings a reply back, so both layers change.
+        """
         theirs = self.replicas[peer].layers[layer.index]
         with self._side_streams.use(worker, layer.flat.device, theirs.flat.device):
             gossip.exchange(layer, theirs)

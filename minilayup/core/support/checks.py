@@ -17,11 +17,6 @@ def check_argument(name: str, value: object, is_valid: bool, expected: str) -> N
         raise ValueError(f"{name}={value!r} is not allowed. Pass {expected}.")
 
 
-def check_fraction(name: str, value: object) -> None:
-    """Check that an argument is a number from 0 to 1."""
-    check_argument(name, value, _is_between(value, 0, 1), "a number from 0 to 1")
-
-
 def parse_devices(devices: Sequence[str | torch.device]) -> list[torch.device]:
     """Return the devices that ``devices`` names, which must exist and have one type."""
     check_argument("devices", devices, isinstance(devices, (list, tuple)), "a list, such as ['cuda:0', 'cuda:1']")
@@ -62,7 +57,7 @@ def check_numbers(workers: object, lr: object, momentum: object) -> None:
     """Check the numbers that `train` has received."""
     check_argument("workers", workers, isinstance(workers, int) and workers > 0, "a positive integer")
     check_argument("lr", lr, _is_between(lr, 0, sys.float_info.max), "a finite number, at least 0")
-    check_fraction("momentum", momentum)
+    check_argument("momentum", momentum, _is_between(momentum, 0, 1), "a number from 0 to 1")
 
 
 def check_threads(

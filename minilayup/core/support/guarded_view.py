@@ -2,7 +2,7 @@
 
 import copy
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -40,10 +40,6 @@ class Guards:
             self.turns.use_single_thread()
         yield
         self._is_finished = True
-
-    def iterate(self, batches: Iterable[Any]) -> Iterator[Any]:
-        """Return an iterator that loads each batch in its thread's turn, because loading may draw random numbers."""
-        return _load_in_turns(iter(batches), self.turns)
 
     def copy_with_state(self, replicas: Sequence[Replica]) -> nn.Module:
         """Return a new model with the first thread's attributes, and the replicas' mean BatchNorm statistics."""
@@ -106,16 +102,6 @@ class GuardedView(View):
 
 class GuardedGPUView(GPUView, GuardedView):
     """A `GuardedView` on a GPU. It takes ``stream`` and ``side_streams``, then the arguments of `GuardedView`."""
-
-
-def _load_in_turns(iterator: Iterator[Any], turns: Turns) -> Iterator[Any]:
-    while True:
-        try:
-            with turns.lock:
-                batch = next(iterator)
-        except StopIteration:
-            return
-        yield batch
 
 
 def _copy_attributes(module: nn.Module) -> ModelCopy:
