@@ -35,7 +35,6 @@ REPLICATED = ("ddp", "layup", "layup-one-way")
 NO_GOSSIP = ("layup without gossip", "final")
 CONTROLS = {  # The long run's name and stage, and the score of each row.
     "No gossip: averaged model": (*NO_GOSSIP, "accuracy"),
-    "No gossip: the same with new BatchNorm statistics": (*NO_GOSSIP, "accuracy_with_new_statistics"),
     "No gossip: worker 0 alone": (*NO_GOSSIP, "accuracy_of_worker_0"),
     "LayUp, two real processes": ("layup in two processes", "final", "accuracy"),
     "Eight, batches of 48: DDP at half the rate, unclipped": ("ddp", "small_final", "accuracy"),
@@ -96,6 +95,9 @@ def render_cifar10() -> str:
         if title == "Three workers":  # This group has both seeds of DDP, whose accuracy a straggler does not change.
             ported = {run["seed"]: run for run in load("cifar10")["own_loop"].values()}
             rows.append(["", "Ported loop, one 4× slower", *make_cells(ported, group[baseline])])
+        if title == "Three, one 4× slower":
+            seconds = load("cifar10")["timing"]["ddp without the straggler"]["seconds"]
+            rows.append(["", "DDP without the slow worker", "Not measured", "–", f"{seconds:,.0f}"])
     for k, (title, (name, stage, score)) in enumerate(CONTROLS.items()):
         rows.append(["" if k else "**Controls**", title, *make_cells(get_final_runs(name, stage), {}, score)])
     return render_markdown(["", "Method", "Final test accuracy", "Gap in points", "Virtual seconds"], rows)
@@ -144,16 +146,17 @@ def render_wall_clock() -> str:
 
 
 def render_slow_link() -> str:
-    """Tabulate the runs with equal samples over a real slow link, with each method's difference from DDP."""
-    methods = load("wall_clock")["slow_link"]["methods"]
+    """Tabulate the runs with equal samples over a real slow link, and the accuracies after equal time."""
+    link = load("wall_clock")["slow_link"]
+    methods, equal_time = link["methods"], link["equal_time"]["methods"]
     rows = []
     for name, each in methods.items():
         differences = [ours - rival for ours, rival in zip(each["accuracy"], methods["DDP"]["accuracy"])]
         gain = "–" if name == "DDP" else format_points(estimate_mean(differences))
         seconds = f"{geometric_mean(each['seconds']):.1f}"
-        rows.append([name, seconds, f"{fmean(each['accuracy']):.1%}", gain, f"{fmean(each['exchanges']):.2f}"])
-    columns = ["Seconds", "Final accuracy", "Points against DDP", "Completed exchanges per step"]
-    return render_markdown(["", *columns], rows)
+        timed = f"{fmean(equal_time[name]['accuracy']):.1%}" if name in equal_time else "–"
+        rows.append([name, seconds, f"{fmean(each['accuracy']):.1%}", gain, timed])
+    return render_markdown(["", "Seconds", "Final accuracy", "Points against DDP", "Accuracy in equal time"], rows)
 
 
 def render_optimizers() -> str:
@@ -177,25 +180,28 @@ def format_speedup(runs: list[guide_runs.Run], baseline: list[guide_runs.Run]) -
 
 
 def render_own_loop_time() -> str:
-    """Tabulate the ported loop's settings, the mean losses of all rivals, and the port's speedup over each."""
+    """Tabulate the mean losses of the ported loop and its rivals, and the port's speedup over each."""
     get = guide_runs.read().__getitem__
     runs, rows = from_ddp_time.time_rivals(get), []
     for ddp, port, *control in from_ddp_time.list_rivals(get):
         straggler = f"turns of {ddp.turn:g} s" if ddp.turn else "permanent" if control else "none"
         losses = ", ".join(f"{fmean(run['loss'] for run in runs[each]):.3f}" for each in (ddp, port, *control))
         speedups = [format_speedup(runs[port], runs[rival]) for rival in (ddp, *control)] + ["–"] * (not control)
-        rows.append([f"{ddp.workload}, {straggler}", f"{port.lr:.2g}, {port.steps}", losses, *speedups])
-    columns = ["Port: rate, steps", "Loss: DDP, port, one rank", "Speedup over DDP", "Over one rank"]
+        rows.append([f"{ddp.workload}, {straggler}", losses, *speedups])
+    columns = ["Loss: DDP, port, one rank", "Speedup over DDP", "Over one rank"]
     return render_markdown(["Model, straggler", *columns], rows)
 
 
 def render_own_loop_adam() -> str:
-    """Tabulate the GPT's test loss without and with the rule for AdamW."""
-    rows = []
-    for (ddp, ranks), losses in from_ddp_adam.compare_rates(guide_runs.read().__getitem__).items():
+    """Tabulate the GPT's test loss without and with the rule for AdamW, and the extra steps at DDP's tuned rate."""
+    get = guide_runs.read().__getitem__
+    _, tuned = from_ddp_adam.get_baselines(get)
+    steps, rows = from_ddp_adam.count_steps(get), []
+    for (ddp, ranks), losses in from_ddp_adam.compare_rates(get).items():
         cells = [f"{losses[method]:.2f}, {losses[f'{method} with the rule']:.2f}" for method in ("port", "exact")]
-        rows.append([f"{ddp.lr:g}", str(ranks), f"{losses['DDP']:.2f}", *cells])
-    return render_markdown(["DDP's rate", "Ranks", "DDP", "Port", "Exact averaging"], rows)
+        extra_steps = f"{steps[ranks]['steps'] - 1:.0%}" if ddp == tuned else "–"
+        rows.append([f"{ddp.lr:g}", str(ranks), f"{losses['DDP']:.2f}", *cells, extra_steps])
+    return render_markdown(["DDP's rate", "Ranks", "DDP", "Port", "Exact averaging", "Extra steps"], rows)
 
 
 def fill(page: str) -> str:

@@ -6,6 +6,10 @@ FOLDER has the measurements, whose sources docs/benchmarks.md lists:
 
 * l40s_step_times.csv: method, local_steps, mbit_per_s, step_ms, compute_ms
 * transformer_step_times.csv: gpu, gpus, gpus_per_node, node_gbit_per_s, all_reduce_ms, sgp_ms and other times in *_ms
+
+The L40S nodes have one GPU each and use NCCL over TCP, limited with ``tc``. Their step times are means over whole
+rounds after the first. For the other source, we assume the fastest method's time as the compute time, the node's
+bandwidth for each GPU, and ``SGP(late=1)``.
 """
 
 import argparse
