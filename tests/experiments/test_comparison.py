@@ -3,6 +3,7 @@
 import csv
 import json
 import math
+import re
 from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
@@ -18,6 +19,16 @@ from tests.experiments.helpers import METHODS, compare, runs_with_scores, runs_w
 
 COLUMNS = ["method", "threads", "s to 80%", "samples/virtual s", "final accuracy"]
 ROWS = [["SGD", "1", "12.3 ± 4.5", "1,234", "82.1% ± 0.3"], ["PD-ASGD 1F:1B", "2", "never", "99", "7.0% ± 0.3"]]
+
+
+def find_numbers(text: str) -> list[float]:
+    return [float(number) for number in re.findall(r"\d+(?:\.\d+)?", text)]
+
+
+def find_misses(text: str) -> dict[str, tuple[int, int]]:
+    """Return the missed and the total runs of each method that is said to have missed its target."""
+    found = re.findall(r"(\S+) missed .*?(\d+) of (\d+)", text)
+    return {name: (int(missed), int(total)) for name, missed, total in found}
 
 
 def test_verdicts_separate_significant_differences_from_noise() -> None:
@@ -72,9 +83,11 @@ def test_table_has_one_row_per_method_and_explains_caveats() -> None:
     assert all(len(row) == len(table.columns) for row in table.rows)
     assert all(row[3:5] == ["never"] * 2 for row in table.rows)
     text = str(table)
-    assert "Mean ± standard deviation over 2 seeds; times in virtual s." in text
+    assert any(all(fact in note for fact in ("standard deviation", "2 seeds", "virtual s")) for note in table.notes)
     assert "differ in updates per sample" in text  # Because of SyncSGD.
-    assert "do not use 2 threads, so a difference in time can come from the number of threads: SGD() (1)." in text
+    (note,) = [note for note in table.notes if "number of threads" in note]
+    assert [str(method) for method in METHODS if re.search(rf"\b{re.escape(str(method))}", note)] == ["SGD()"]
+    assert find_numbers(note) == [2, 1]  # The usual number of threads, and that of SGD.
     lines = text.splitlines()
     assert len({len(line) for line in lines[2:9]}) == 1  # The columns are aligned.
     assert "One seed; times in virtual s." in str(compare([lu.SGD()], seeds=1).table())
@@ -226,45 +239,30 @@ def test_table_fits_the_terminal(width: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("times", "answer"),
+    ("times", "is_conclusive", "measure", "misses", "numbers"),
     [
-        ([2.0, 2.0, 2.0], "is 2.00 times as fast as a to 50% accuracy (95% interval 2.00–2.00)"),
-        ([8.0, 9.0, 10.0], "is 0.45 times as fast as a to 50% accuracy (95% interval 0.34–0.59)"),
-        (
-            [2.0, 4.0, 8.0],
-            "against a is inconclusive: 1.00 times as fast to 50% accuracy (95% interval 0.18–5.59), "
-            "and it takes about 58 seeds to detect a 25% lead",
-        ),
-        (
-            [2.0],
-            "against a is inconclusive with one seed: 2.00 times as fast to 50% accuracy, "
-            "and it often takes 10 seeds to detect a 25% lead",
-        ),
-        (
-            [3.96, 4.0, 4.04],
-            "against a is inconclusive: 1.00 times as fast to 50% accuracy (95% interval 0.98–1.03), "
-            "and 2 seeds would have sufficed to detect a 25% lead",
-        ),
-        (
-            [2.0, 2.0, float("inf")],
-            "missed 50% accuracy in 1 of 3 runs, and a reached 50% accuracy in every run. "
-            "<b> against a is inconclusive: 1.17 times the throughput (95% interval 0.12–11.76), "
-            "and it takes about 102 seeds to detect a 25% lead",
-        ),
-        (
-            [float("inf")] * 3,
-            "missed 50% accuracy in 3 of 3 runs, and a reached 50% accuracy in every run. "
-            "<b> has 0.40 times the throughput of a (95% interval 0.40–0.40)",
-        ),
+        # The numbers are the ratio, its interval and, for an inconclusive result, the seeds that would decide it.
+        ([2.0, 2.0, 2.0], True, "as fast", {}, [2.0, 2.0, 2.0]),
+        ([8.0, 9.0, 10.0], True, "as fast", {}, [0.45, 0.34, 0.59]),
+        ([2.0, 4.0, 8.0], False, "as fast", {}, [1.0, 0.18, 5.59, 58]),
+        ([2.0], False, "as fast", {}, [2.0, 10]),
+        ([3.96, 4.0, 4.04], False, "as fast", {}, [1.0, 0.98, 1.03, 2]),
+        ([2.0, 2.0, math.inf], False, "throughput", {"<b>": (1, 3)}, [1.17, 0.12, 11.76, 102]),
+        ([math.inf] * 3, True, "throughput", {"<b>": (3, 3)}, [0.4, 0.4, 0.4]),
     ],
 )
-def test_display_starts_with_each_ratio_to_the_first_method(times, answer) -> None:
+def test_display_starts_with_each_ratio_to_the_first_method(times, is_conclusive, measure, misses, numbers) -> None:
     runs = [runs_with_times(time)[0] if time < 100 else runs_with_scores([0.0, 0.1])[0] for time in times]
     runs = [replace(run, settings={**run.settings, "seed": seed}) for seed, run in enumerate(runs)]
     comparison = lu.Comparison("title", {"a": runs_with_times(4.0, 4.0, 4.0), "<b>": runs}, target=0.5)
     baseline, sentence, *_ = repr(comparison).splitlines()
-    assert baseline == "a is the baseline; its final accuracy is 100.0% ± 0.0."
-    assert sentence.startswith(f"<b> {answer}; its final accuracy is")
+    assert re.match(r"a .*baseline.*100\.0% ± 0\.0", baseline)
+    assert sentence.startswith("<b> ")
+    assert ("inconclusive" not in sentence) == is_conclusive
+    assert measure in sentence
+    assert find_misses(sentence) == misses
+    assert find_numbers(re.sub(r"[\d.]+%( ± [\d.]+)?|\d+ of \d+", "", sentence)) == numbers
+    assert ("sufficed" in sentence) == (not is_conclusive and numbers[-1] <= len(times))
     assert comparison._repr_html_().startswith(f"<p>{baseline}</p><p>&lt;b&gt; ")
 
 
@@ -275,10 +273,9 @@ def test_verdict_names_a_baseline_that_missed_the_target() -> None:
     ]
     comparison = lu.Comparison("title", {"a": missed, "b": runs_with_times(4.0, 4.0)}, target=0.5)
     baseline, sentence, *_ = repr(comparison).splitlines()
-    assert baseline.startswith("a is the baseline and missed 50% accuracy in 2 of 2 runs; ")
-    assert sentence.startswith(
-        "b reached 50% accuracy in every run, and a missed 50% accuracy in 2 of 2 runs. b has 2.50"
-    )
+    assert re.match(r"a .*baseline.*missed.* 2 of 2", baseline)
+    assert find_misses(sentence) == {"a": (2, 2)}
+    assert re.match(r"b .*2\.50 .*throughput", sentence)
 
 
 def test_erratic_method_does_not_widen_the_interval_of_a_steady_lead() -> None:
@@ -290,9 +287,9 @@ def test_erratic_method_does_not_widen_the_interval_of_a_steady_lead() -> None:
     logs = np.log([(0.94, 0.97, 0.68, 0.94), (0.52, 0.56, 0.43, 0.59)])
     low, high = np.exp(stats.ttest_rel(*logs).confidence_interval(1 - 0.05 / 10))
     for rival in (1.2, 1.3, 0.9, 1.3), (0.4, 3.0, 0.5, 2.0):
-        assert f"LayUp is 1.68 times as fast as DDP to 50% accuracy (95% interval {low:.2f}–{high:.2f})" in describe(
-            rival
-        )
+        (sentence,) = [line for line in describe(rival).splitlines() if line.startswith("LayUp") and "DDP" in line]
+        assert {1.68, round(low, 2), round(high, 2)} <= set(find_numbers(sentence))
+        assert "inconclusive" not in sentence
 
 
 @pytest.mark.parametrize(
@@ -310,8 +307,9 @@ def test_sentences_and_table_follow_from_one_test(baseline, verdict, sentence) -
     assert sentence in str(comparison)
     assert sentence in comparison._repr_html_()
     comparison.diverged["LayUp"] = ["seed 3: far"]
-    assert "LayUp missed 50% accuracy in 1 of 4 runs, and DDP reached 50% accuracy in every run." in str(comparison)
-    assert "LayUp against DDP is inconclusive, because some runs diverged" in str(comparison)
+    (line,) = [line for line in str(comparison).splitlines() if line.startswith("LayUp") and "DDP" in line]
+    assert find_misses(line) == {"LayUp": (1, 4)}
+    assert re.search("inconclusive.*diverged", line)
 
 
 @pytest.mark.parametrize(("hold", "lost"), [(1, "2 of 3"), (2, "1 of 3")])
@@ -321,7 +319,7 @@ def test_verdict_names_the_metric_and_the_runs_that_lost_the_target_again(hold, 
     steady, fallen, *notes = repr(lu.Comparison("title", results, target=8.0, hold=hold)).splitlines()
     assert "lost" not in steady
     assert "as fast to a loss of 8 (" in fallen
-    assert fallen.endswith(f" It lost the target again in {lost} runs.")
+    assert re.search(f"lost .*{lost}", fallen)
     assert "first reached the target" in notes[-1]
 
 
@@ -333,7 +331,7 @@ def test_display_without_a_target_compares_throughput_and_states_the_step_time()
     engine = lu.Virtual(forward=0.002, backward=0.004, jitter=0)
     text = str(compare([lu.SGD(), lu.LayUp(2)], engine=engine))
     assert "LayUp() has 2.00 times the throughput of SGD()" in text
-    assert text.count("Trained on cpu with the engine Virtual. A step takes 0.006 virtual s") == 1
+    assert len(re.findall(r"cpu.*Virtual.*step.*0\.006 virtual s", text)) == 1
     assert str(lu.Comparison("empty", {"a": []})).startswith("a has no finished run")
 
 

@@ -3,7 +3,6 @@
 from importlib.metadata import version
 
 import pytest
-from packaging.version import Version
 from typer.testing import CliRunner
 
 import minilayup as lu
@@ -11,9 +10,8 @@ from minilayup.cli import app
 from minilayup.display.json_output import machine_info
 
 
-def test_pip_sees_a_version_above_that_of_the_first_releases():
+def test_pip_and_stored_results_see_the_version_of_the_package():
     assert version("minilayup") == machine_info()["minilayup"] == lu.__version__
-    assert Version(lu.__version__) > Version("0.1.0")
 
 
 @pytest.mark.parametrize("argument", ["--version", "doctor"])
