@@ -18,8 +18,8 @@ class Traits:
         has_state: Whether the forward pass changes the model's attributes. Evaluation then keeps the batch size.
         rewinds_rng: Whether the backward pass draws random numbers, as activation checkpointing does with dropout. It
             rewinds the global RNG for that, so no other thread may draw in the meantime.
-        shared_hooks: Descriptions of the forward hooks or variables that pass values to the loss through an object
-            that all copies of the model share. Forward passes must not overlap then.
+        shared_hooks: Descriptions of the forward hooks or variables that might pass values to the loss through an
+            object that all copies of the model share. Forward passes must not overlap then.
         collects_features: Whether values from a test batch stay in such an object until the next call of the loss.
         resized: Names of the buffers whose shape the batch has changed in place. Each view needs its own.
         eval_batch_size: The batch size for evaluation, or None for the default.

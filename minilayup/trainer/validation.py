@@ -315,9 +315,9 @@ def warn_about_serial_passes(plan: Plan, *, is_virtual: bool) -> None:
     """Explain why the threads of one process will take turns, if the model needs that."""
     if plan.traits.shared_hooks:
         warn(
-            f"Values reach the loss through an object that all workers share ({', '.join(plan.traits.shared_hooks[:3])}"
-            "), so their passes run one at a time. To overlap them, store the values on a module of the model, or use "
-            "engine='processes'."
+            "Values might reach the loss through an object that all threads share "
+            f"({', '.join(plan.traits.shared_hooks[:3])}), so their passes run one at a time. To overlap them, replace "
+            "hooks by code in forward() and store such values on a module of the model, or use engine='processes'."
         )
     elif plan.traits.rewinds_rng and not is_virtual and plan.devices[0].type == "cpu":
         warn(

@@ -191,6 +191,7 @@ def test_every_method_is_checked():
     assert {name: type(method) for name, (method, _) in METHODS.items()} | {"ddp": lu.DDP} == BY_NAME
 
 
+@pytest.mark.filterwarnings("ignore:Values might reach the loss")  # The hooks below make threads take turns.
 @pytest.mark.parametrize("name", ["cnn", "adamw", "lstm-sgd"])
 def test_tf32_rounding_is_well_within_the_tolerance(inject, name):
     def truncate(tensor):  # To TF32's 10 bits of mantissa.

@@ -79,7 +79,7 @@ def test_runs_with_overlapping_trials_restore_the_warning_filters_and_the_compil
 
     def run(index):
         assert index == 0 or has_entered[0].wait(TIMEOUT)
-        train(make_task(make_model), lu.LayUp(2), seed=index)
+        train(make_task(make_model, accuracy=lu.tasks.classification_accuracy), lu.SGD(), seed=index)
         has_first_ended.set()
 
     monkeypatch.setattr("minilayup.trainer.checks.probe.isolate_trial", overlap)

@@ -24,13 +24,13 @@ from ...runtime.gpu.graphs import CapturedPasses
 from ...runtime.gpu.streams import Streams, get_device_module, is_gpu, synchronize, use_generator
 from ...runtime.model_state.changes import ModelCopy, find_changes
 from ...weights.copying import copy_model, is_alias
-from ...weights.hooks import Grads, graph_nodes
+from ...weights.hooks import Grads
 from ...weights.replica import Replica
 from ..config.plan import Plan
 from .custom_state import is_builtin
 from .operator_log import NotReplayable, OperatorLog
 from .preflight import isolate_trial
-from .probe import is_checkpointed
+from .probe import has_checkpointing, mark_checkpointing
 
 SEARCHED_BATCHES = 8  # For a second batch with the shapes of the first.
 TOLERANCE = 1e-3  # Relative. Kernels that add in a varying order round differently in each pass.
@@ -149,8 +149,9 @@ def _inspect_passes(plan: Plan, replica: Replica, batch: Any) -> float:
         copied = clone(batch)
         logs.append(OperatorLog(writable=[*after.originals.values(), *view._stash, *tensors(copied)]))
         with logs[-1]:
-            loss = view.forward(copied)
-            if any(map(is_checkpointed, graph_nodes(loss))):
+            with mark_checkpointing():
+                loss = view.forward(copied)
+            if has_checkpointing(loss):
                 raise NotReplayable("The model uses activation checkpointing, which would recompute other masks.")
             view.backward(loss)
 

@@ -1,31 +1,29 @@
 """Trial passes that check the loss and find a model's `Traits`. They run on copies and restore the RNG state."""
 
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack
-from functools import partial
+import sys
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import Node, node_creation_hook
 
+from ...core.support.checkpointing import is_checkpointing
 from ...core.support.flattening import disable_flattening
 from ...core.support.model_state.attributes import ModelCopy
 from ...core.support.model_state.changes import ChangeDetector
-from ...errors import ignore_warnings
 from ...host.process_state import preserve_global_state
 from ...runtime.gpu.formats import apply_formats
-from ...runtime.gpu.streams import select_device
 from ...runtime.traits import Traits
 from ...weights.copying import address, copy_model, is_alias, is_compiled, lazy_clone
-from ...weights.hooks import graph_nodes, leaves
+from ...weights.hooks import graph_nodes
 from ..checkpoint.device_rng import get_device_rng_states
 from ..config.plan import Plan
 from ..results.score import get_variables
 from .custom_state import walk
 from .divergence import get_magnitude
 from .preflight import check_score, compute_trial_loss, find_unused, isolate_trial, try_loss
+
+CHECKPOINTED = "minilayup.checkpointed"  # The key that marks an autograd node in its metadata.
 
 
 def probe_model(plan: Plan) -> Traits:
@@ -50,7 +48,8 @@ def probe_model(plan: Plan) -> Traits:
         originals = [(name, parameter, parameter.data) for name, parameter in module.named_parameters()]
         buffers = [(name, buffer, buffer.shape) for name, buffer in module.named_buffers()]
         detector = ChangeDetector(ModelCopy(module))
-        loss = loss_function(module, data)
+        with mark_checkpointing():
+            loss = loss_function(module, data)
         has_state = bool(detector.find_changes())
         resized.update(name for name, buffer, shape in buffers if buffer.shape != shape)
         reassigned.update(name for name, parameter, original in originals if not is_alias(parameter, original))
@@ -69,20 +68,18 @@ def probe_model(plan: Plan) -> Traits:
         has_stateful_loss = not loss_state.items() <= _get_loss_state(plan).items()
         initial_loss = float(loss.detach())
         unused = find_unused(model, loss)
-        nodes = graph_nodes(loss)
-        rewinds_rng = has_threads and is_random and any(map(is_checkpointed, nodes))
+        rewinds_rng = has_threads and is_random and has_checkpointing(loss)
 
         frozen = {name for name, p in plan.model.named_parameters() if not p.requires_grad}
-        if frozen or has_compiled_blocks or any(map(_may_be_sparse, nodes)):
+        if frozen or has_compiled_blocks or any(map(_may_be_sparse, graph_nodes(loss))):
             loss.backward()
         copies = dict(model.named_parameters())
         sparse = [name for name, p in copies.items() if p.grad is not None and p.grad.is_sparse]
         modified = {name for name, p in plan.model.named_parameters() if address(p) != address(copies[name])}
-        del batch, model, loss, nodes, copies
+        del batch, model, loss, copies
 
-        suspects = _find_side_channels(plan)
-        is_shared = has_threads and suspects and _do_passes_interfere(plan, list(suspects))
-        collects_features = bool(suspects and (task.accuracy or task.metrics)) and _does_scoring_change_the_loss(plan)
+        channels = _find_side_channels(plan)
+        collects_features = bool(channels and (task.accuracy or task.metrics)) and _does_scoring_change_the_loss(plan)
     return Traits(
         unused=tuple(unused),
         sparse=tuple(sparse),
@@ -90,7 +87,7 @@ def probe_model(plan: Plan) -> Traits:
         only_loading_is_random=is_loading_random and not is_random,
         has_state=has_state,
         rewinds_rng=rewinds_rng,
-        shared_hooks=tuple(suspects.values()) if is_shared else (),
+        shared_hooks=tuple(channels.values()) if has_threads else (),
         collects_features=collects_features,
         resized=tuple(sorted(resized)),
         modified=frozenset(modified),
@@ -105,21 +102,28 @@ def _get_rng_state(device: torch.device) -> object:
     return torch.get_rng_state().tolist(), get_device_rng_states([device])
 
 
-def is_checkpointed(node: Any) -> bool:
-    """Return whether an autograd node recomputes activations, with or without ``use_reentrant``."""
-    if "Checkpoint" in type(node).__name__:
-        return True
-    if "Compiled" in type(node).__name__:  # The compiler turns checkpoints into graph nodes that restore the RNG.
-        graph = getattr(getattr(node._forward_cls, "_lazy_backward_info", None), "bw_module", None)
-        if "run_with_rng_state" in getattr(graph, "code", ""):
-            return True
-    for name in dir(node):
-        if name.startswith("_raw_saved_"):
-            saved = getattr(node, name)
-            for tensor in saved if isinstance(saved, tuple) else [saved]:
-                if "checkpoint" in getattr(getattr(tensor, "unpack_hook", None), "__module__", ""):
-                    return True
-    return False
+def mark_checkpointing() -> node_creation_hook:
+    """Return a context for a forward pass that marks the autograd nodes of checkpointed blocks."""
+
+    def mark(node: Node) -> None:
+        if is_checkpointing(node):
+            node.metadata[CHECKPOINTED] = True
+
+    # The compiler would trace the hook after a graph break. Importing it for other models would take seconds.
+    return node_creation_hook(torch.compiler.disable(mark) if "torch._dynamo" in sys.modules else mark)
+
+
+def has_checkpointing(loss: Tensor) -> bool:
+    """Return whether the backward pass recomputes activations, for a loss computed under `mark_checkpointing`."""
+    return any(CHECKPOINTED in node.metadata or _is_compiled_rewind(node) for node in graph_nodes(loss))
+
+
+def _is_compiled_rewind(node: Any) -> bool:
+    """Return whether an autograd node runs a compiled graph that restores the RNG, as a compiled checkpoint does."""
+    if "Compiled" not in type(node).__name__:
+        return False
+    graph = getattr(getattr(node._forward_cls, "_lazy_backward_info", None), "bw_module", None)
+    return "run_with_rng_state" in getattr(graph, "code", "")
 
 
 def _may_be_sparse(node: Any) -> bool:
@@ -135,7 +139,10 @@ def _get_loss_state(plan: Plan) -> dict[Tensor, int]:
 
 
 def _find_side_channels(plan: Plan) -> dict[nn.Module, str]:
-    """Describe how modules might pass values to the loss other than as outputs. Call this after a trial batch."""
+    """Describe how modules might pass values to the loss other than as outputs. Call this after a trial batch.
+
+    Every forward hook counts, except PyTorch's own, because nothing shows whether a hook is harmless.
+    """
     channels = {}
     for prefix, value in {**get_variables(plan.task.loss), "": plan.model}.items():
         if isinstance(value, nn.Module):  # The model, or for example a teacher.
@@ -149,47 +156,6 @@ def _find_side_channels(plan: Plan) -> dict[nn.Module, str]:
             if any(isinstance(item, Tensor) and item.grad_fn is not None for item in items):
                 channels[plan.model] = f"the variable '{prefix}'"
     return channels
-
-
-def _do_passes_interfere(plan: Plan, modules: list[nn.Module]) -> bool:
-    """Return whether a loss changes if another thread runs another copy of the model right after one of ``modules``."""
-    other = copy_model(plan.model, lazy_clone)
-    thread = threading.current_thread()
-    calls = 0  # Of the modules, in the latest pass.
-
-    def run_pass(interrupt_at: tuple[int, ...]) -> Tensor:
-        nonlocal calls
-        calls = 0
-        model = copy_model(plan.model, lazy_clone)
-        copies = dict(zip(plan.model.modules(), model.modules()))
-
-        def interrupt(*_: Any) -> None:
-            nonlocal calls
-            if threading.current_thread() is thread:
-                calls += 1
-                if calls in interrupt_at:
-                    with preserve_global_state(plan.devices):
-                        # If the loss holds a lock, the other pass can only run after this one.
-                        if wait([pool.submit(ignore_warnings()(compute_trial_loss), plan, other, 1)], timeout).not_done:
-                            raise TimeoutError
-
-        pool = ThreadPoolExecutor(1, initializer=partial(select_device, plan.devices[0]))
-        with isolate_trial(plan), pool, ExitStack() as hooks:  # Compiled code would not notice these hooks.
-            for module in modules:
-                hooks.enter_context(copies.get(module, module).register_forward_hook(interrupt))
-            return compute_trial_loss(plan, model)
-
-    start = time.perf_counter()
-    expected = run_pass(()).detach()
-    timeout = 2 + 10 * (time.perf_counter() - start)
-    try:
-        loss = run_pass((1, calls))
-    except Exception:  # The same pass has just succeeded on its own, so the interruption is the cause.
-        return True
-    if set(leaves(loss)) & set(other.parameters()):
-        return True
-    # Detached features change only the value, which proves nothing if the loss is not repeatable anyway.
-    return not torch.equal(loss, expected) and torch.equal(run_pass(()), expected)
 
 
 def _does_scoring_change_the_loss(plan: Plan) -> bool:

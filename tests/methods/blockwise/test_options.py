@@ -170,13 +170,15 @@ def test_activation_hook_changes_a_split_gradient_once(index):
 
     model = make_model()
     model[index].register_forward_hook(reverse_gradient)
-    assert_same_weights(train(SPLIT, model), train(lu.SGD(), model))
+    with pytest.warns(UserWarning, match="the forward hook reverse_gradient"):
+        result = train(SPLIT, model)
+    assert_same_weights(result, train(lu.SGD(), model))
 
 
 def test_hook_on_a_container_warns():
     model = make_model(nn.Sequential)
     model[2].register_forward_hook(lambda module, inputs, output: None)
-    with pytest.warns(UserWarning, match="no effect on '2'"):
+    with pytest.warns(UserWarning, match="no effect on '2'"), pytest.warns(UserWarning, match="one at a time"):
         train(lu.Pipeline(BLOCKS), model)
 
 

@@ -60,6 +60,30 @@ def test_threads_take_turns_only_for_checkpointing_with_dropout():
         train(make_task(mlp().append(nn.Dropout())), lu.LayUp(2), engine="threads")
 
 
+def drop_after_graph_break(x):
+    for _ in range(2):
+        x = x.sin()
+        torch._dynamo.graph_break()  # In a loop, this makes the whole function run eagerly.
+    return F.dropout(x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("function", "takes_turns"),
+    [
+        (lambda x: checkpoint(F.dropout, x, use_reentrant=False), True),
+        (lambda x: F.dropout(checkpoint(torch.sin, x, use_reentrant=False)), False),
+        (drop_after_graph_break, False),
+    ],
+    ids=["dropout inside", "dropout outside", "graph break"],
+)
+def test_compiled_code_takes_turns_only_if_it_rewinds_the_rng(function, takes_turns):
+    compiled = torch.compile(function, backend="aot_eager")
+    task = make_task(loss=lambda module, batch: F.cross_entropy(compiled(module(batch[0])), batch[1]))
+    with warns_if(takes_turns, "Activation checkpointing rewinds"):
+        train(task, lu.LayUp(2), engine="threads")
+
+
 def make_feature_task(store, load):
     def make_model():
         model = mlp()
@@ -82,9 +106,17 @@ def test_loss_gets_its_own_features_from_a_shared_dict(convert, read, engine):
 
     local = threading.local()
     private = make_feature_task(lambda _, output: setattr(local, "x", convert(output)), lambda _: local.x)
+    with pytest.warns(UserWarning, match="might reach the loss"):  # Although this hook is harmless.
+        assert_same(result.model, train(private, lu.SyncSGD(2)).model)
+
+
+def test_hooks_of_pytorch_do_not_make_threads_take_turns():
+    model = mlp()
+    nn.utils.spectral_norm(model[0])
+    assert model[0]._forward_pre_hooks
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        assert_same(result.model, train(private, lu.SyncSGD(2)).model)
+        train(make_task(model), lu.LayUp(2), engine="threads")
 
 
 def test_test_features_do_not_reach_the_training_loss():
