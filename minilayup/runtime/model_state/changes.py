@@ -21,11 +21,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ...core.support.model_state import attributes
 from ...core.support.model_state.attributes import (
     MISSING,
+    NOT_STATE,
     Kind,
     Location,
+    ModelCopy,
     classify,
     get_attributes,
     set_attribute,
@@ -49,7 +50,7 @@ _VALUES = (Number, str, bytes, bytearray, range, np.generic, torch.device, PureP
 _SINGLETONS = (Enum, type, ModuleType, torch.dtype)
 RESOURCES = (logging.Logger, io.IOBase)  # All copies of a model share these.
 HOOK_TABLES = [key for key in vars(nn.Module()) if key.startswith("_forward")]
-_NOT_STATE = {*vars(nn.Module()), *attributes.NOT_STATE}  # Forward hooks are compared separately.
+_NOT_STATE = {*vars(nn.Module()), *NOT_STATE}  # Forward hooks are compared separately.
 _NOT_STATE -= {"training", "_buffers", "_non_persistent_buffers_set", "_modules"}
 
 
@@ -74,7 +75,7 @@ class Change(NamedTuple):
     value: Any = None
 
 
-class ModelCopy(attributes.ModelCopy):
+class ComparableCopy(ModelCopy):
     """A copy of a model that can be compared with another. ``device`` defaults to that of its first parameter."""
 
     def __init__(self, model: nn.Module, device: torch.device | None = None) -> None:
@@ -91,10 +92,10 @@ class ModelCopy(attributes.ModelCopy):
         base = self.find_base(value) if is_plain_tensor(value) else None
         return base is not None and id(base) in self.names and base.requires_grad
 
-    def duplicate(self, device: torch.device) -> ModelCopy:
+    def duplicate(self, device: torch.device) -> ComparableCopy:
         """Return a copy of an unchanged model that shares its weights and buffers, to hold state only."""
         tensors = {id(part): part for part in self.parts.values() if isinstance(part, Tensor)}
-        return ModelCopy(copy_model(self.model, memo=tensors), device)
+        return ComparableCopy(copy_model(self.model, memo=tensors), device)
 
     def get_items(self, container: Any) -> tuple[Sequence[Any], list[Any]]:
         """Return the keys or indices of a container, and its values. Another thread may be changing it."""
@@ -128,7 +129,7 @@ def has_attributes(value: Any) -> bool:
     return classify(value) is Kind.OBJECT
 
 
-def find_changes(before: ModelCopy, after: ModelCopy) -> list[Change]:
+def find_changes(before: ComparableCopy, after: ComparableCopy) -> list[Change]:
     """Return the changes that turn the state of ``before`` into that of ``after``."""
     comparison = _Comparison(before, after)
     for name, old in before.modules.items():
@@ -150,7 +151,7 @@ def list_hooks(module: nn.Module) -> list[int]:
 class _Comparison:
     """A comparison of two copies, which collects their differences in ``changes``."""
 
-    def __init__(self, before: ModelCopy, after: ModelCopy) -> None:
+    def __init__(self, before: ComparableCopy, after: ComparableCopy) -> None:
         self.changes: list[Change] = []
         self._before = before
         self._after = after
@@ -296,8 +297,8 @@ def _pickle(value: Any) -> bytes:
 class DeviceCopier(Copier):
     """The core's copier, for a target that may be on another device."""
 
-    source: ModelCopy
-    target: ModelCopy
+    source: ComparableCopy
+    target: ComparableCopy
 
     def __call__(self, value: Any) -> Any:
         if type(value) is torch.device and value == self.source.device:
@@ -366,6 +367,6 @@ class ChangeCopier(DeviceCopier, IndependentCopier):
             table.update({key: self(hook) for key, hook in vars(source)[name].items() if key in added})
 
 
-def transfer(before: ModelCopy, after: ModelCopy, target: ModelCopy) -> None:
+def transfer(before: ComparableCopy, after: ComparableCopy, target: ComparableCopy) -> None:
     """Give ``target``, whose state equals that of ``before``, the state of ``after``."""
     ChangeCopier(after, target).apply(find_changes(before, after))

@@ -26,7 +26,7 @@ from ...core.gpu import is_gpu
 from ...core.support.model_state.attributes import MISSING, Location, get_attributes, set_attribute
 from ...core.support.model_state.tensors import is_plain_tensor
 from ...errors import warn
-from .changes import GENERATORS, RESOURCES, Change, ChangeCopier, ModelCopy, PartName, has_attributes, list_hooks
+from .changes import GENERATORS, RESOURCES, Change, ChangeCopier, ComparableCopy, PartName, has_attributes, list_hooks
 
 Record = dict[str, Any]
 
@@ -42,7 +42,7 @@ _MAPPINGS = _index_by_name(dict, OrderedDict, Counter)
 _FACTORIES = _index_by_name(int, float, list, set, dict)
 
 
-def encode(changes: list[Change], source: ModelCopy) -> Record:
+def encode(changes: list[Change], source: ComparableCopy) -> Record:
     """Convert the changes that were found in ``source`` to a dict of text and CPU tensors."""
     groups: dict[tuple[Any, ...], tuple[int, list[Tensor]]] = {}
     enclosing: set[int] = set()
@@ -108,7 +108,7 @@ def _get_name(value: Any) -> str:
     return str(value.__name__ if callable(value) and hasattr(value, "__name__") else type(value).__name__)
 
 
-def apply_record(record: Record, target: ModelCopy, get_example: Callable[[], ModelCopy]) -> None:
+def apply_record(record: Record, target: ComparableCopy, get_example: Callable[[], ComparableCopy]) -> None:
     """Make the changes of the result of `encode` to a copy of the model, and warn about those that cannot be made."""
     decoder = _Decoder(record, target, get_example)
     copier = ChangeCopier(target, target)
@@ -141,7 +141,7 @@ def _wrap_tensor(values: Tensor, is_parameter: bool, requires_grad: bool) -> Ten
 class _Decoder:
     """The reader of one record. ``lost`` collects the locations of the values that it cannot rebuild."""
 
-    def __init__(self, record: Record, target: ModelCopy, get_example: Callable[[], ModelCopy]) -> None:
+    def __init__(self, record: Record, target: ComparableCopy, get_example: Callable[[], ComparableCopy]) -> None:
         self.lost: list[Location] = []
         self._target = target
         self._get_example = get_example

@@ -19,7 +19,7 @@ from ...weights.hooks import is_own_hook
 from ...weights.replica import Replica
 from ..scheduling.clocks import VirtualClock
 from ..scheduling.threads import Clock, Program
-from .changes import HOOK_TABLES, ChangeCopier, DeviceCopier, ModelCopy, find_changes
+from .changes import HOOK_TABLES, ChangeCopier, ComparableCopy, DeviceCopier, find_changes
 from .encoding import Record, apply_record, encode
 
 PASS_TIMEOUT = 60.0  # Seconds that a reader waits for the end of a forward pass, which may be hung.
@@ -50,16 +50,16 @@ class ResumableThreadState(ThreadState):
     """
 
     copier = _ViewCopier
-    saved: ModelCopy | None
+    saved: ComparableCopy | None
 
-    def __init__(self, initial: ModelCopy, device: torch.device, timeout: float) -> None:
+    def __init__(self, initial: ComparableCopy, device: torch.device, timeout: float) -> None:
         super().__init__(partial(initial.duplicate, device))
         self._initial = initial
         self._device = device
         self._timeout = timeout
         self._is_loaded = False
 
-    def load(self, record: Record, get_example: Callable[[], ModelCopy]) -> None:
+    def load(self, record: Record, get_example: Callable[[], ComparableCopy]) -> None:
         """Make the changes of a record to the saved state."""
         self.saved = self.saved or self._initial.duplicate(self._device)
         self._is_loaded = True
@@ -69,7 +69,7 @@ class ResumableThreadState(ThreadState):
         if self._is_loaded:
             self._is_loaded = False
             self._classify_loaded_changes(view)
-        self._device = cast(ModelCopy, view.model_copy).device
+        self._device = cast(ComparableCopy, view.model_copy).device
         super()._move_to(view)
 
     def _classify_loaded_changes(self, view: ViewState) -> None:
@@ -119,7 +119,7 @@ class TrackedLoss:
 
     def attach(self, model: nn.Module, resized: Sequence[str]) -> None:
         """Take note of the view's model, and give it its own copy of the buffers that it will resize in place."""
-        copy = ModelCopy(model, self._device)
+        copy = ComparableCopy(model, self._device)
         for name in resized:
             owner, _, key = name.rpartition(".")
             model.get_submodule(owner)._buffers[key] = model.get_buffer(name).clone()
@@ -143,22 +143,22 @@ class ModelStates:
     """
 
     device: torch.device
-    run_example: Callable[[], ModelCopy]
+    run_example: Callable[[], ComparableCopy]
 
     def __init__(self, model: nn.Module, clock: Clock) -> None:
         self._model = model
         self._clock = clock
-        self._example: ModelCopy | None = None
+        self._example: ComparableCopy | None = None
         self._workers: dict[int, dict[Key, ResumableThreadState]] = {}
         self._by_thread: dict[tuple[int, int], ResumableThreadState] = {}
         self._positions: dict[int, tuple[int, int]] = {}  # For each thread's index, its worker and its position there.
         self._is_lost: Sequence[int] = ()
-        self._sent: dict[ResumableThreadState, ModelCopy] = {}
+        self._sent: dict[ResumableThreadState, ComparableCopy] = {}
 
     @cached_property
-    def initial(self) -> ModelCopy:
+    def initial(self) -> ComparableCopy:
         """The model before training."""
-        return ModelCopy(self._model)
+        return ComparableCopy(self._model)
 
     def assign(self, programs: Sequence[Program], is_lost: Sequence[int]) -> None:
         """Find the worker of each thread, given the run's flag for each worker that says whether it is lost."""
@@ -195,7 +195,7 @@ class ModelStates:
         for state in first_by_block.values():
             with state.read() as source:
                 if source is not None and (changes := find_changes(self.initial, source)):
-                    target = target or ModelCopy(model)
+                    target = target or ComparableCopy(model)
                     ChangeCopier(source, target).apply(changes)
         return model
 
@@ -242,7 +242,7 @@ class ModelStates:
                 if record is not None:
                     state.load(record, self._get_example)
 
-    def _get_example(self) -> ModelCopy:
+    def _get_example(self) -> ComparableCopy:
         # Ranks load the result at different times, and a loss may contain a collective. So they use their own state.
         trained = (state.saved for state in self._by_thread.values() if state.saved)
         self._example = self._example or next(trained, None) or self.run_example()

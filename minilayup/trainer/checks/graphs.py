@@ -22,7 +22,7 @@ from ...methods.blockwise.feedback_alignment import FeedbackAlignment
 from ...runtime.gpu.formats import apply_formats
 from ...runtime.gpu.graphs import CapturedPasses
 from ...runtime.gpu.streams import Streams, get_device_module, is_gpu, synchronize, use_generator
-from ...runtime.model_state.changes import ModelCopy, find_changes
+from ...runtime.model_state.changes import ComparableCopy, find_changes
 from ...weights.copying import copy_model, is_alias
 from ...weights.hooks import Grads
 from ...weights.replica import Replica
@@ -139,8 +139,8 @@ def _load_two_batches(plan: Plan, device: torch.device) -> tuple[Any, Any]:
 def _inspect_passes(plan: Plan, replica: Replica, batch: Any) -> float:
     """Reject what eager passes on one batch show that a graph would freeze, and return `OperatorLog.epsilon`."""
     view = create_passes(plan, replica)
-    before = ModelCopy(create_passes(plan, replica).module)
-    after = ModelCopy(view.module)
+    before = ComparableCopy(create_passes(plan, replica).module)
+    after = ComparableCopy(view.module)
     storages = {name: (part, part.data, part.shape) for name, part in after.parts.items() if isinstance(part, Tensor)}
     library_states = get_library_rng_states()
 

@@ -17,7 +17,7 @@ from ...runtime.gpu.formats import Loss, apply_formats
 from ...runtime.gpu.streams import bind_to_stream, is_gpu
 from ...runtime.gpu_view import GPUState, TracedGPUView
 from ...runtime.graph_view import GraphState, GraphView
-from ...runtime.model_state.changes import ModelCopy, transfer
+from ...runtime.model_state.changes import ComparableCopy, transfer
 from ...runtime.model_state.tracking import TrackedLoss
 from ...runtime.run import Run
 from ...runtime.scheduling.budget import Budget
@@ -173,12 +173,12 @@ class Assembly:
         is_concurrent = isinstance(self.run.clock, RealClock) and plan.traits.is_thread_safe
         return is_concurrent and plan.method.threads > self._processes
 
-    def _run_example(self) -> ModelCopy:
+    def _run_example(self) -> ComparableCopy:
         """Return the state of a copy of the model after a trial batch, which has the objects that a pass creates."""
         plan = self._plan
         states = self.run.model_states
         device = states.device
-        trial = ModelCopy(copy_model(plan.model, lambda weight: weight.detach().to(device, copy=True)).to(device))
+        trial = ComparableCopy(copy_model(plan.model, lambda weight: weight.detach().to(device, copy=True)).to(device))
         with isolate_trial(plan):
             compute_trial_loss(plan, trial.model)
         example = states.initial.duplicate(device)

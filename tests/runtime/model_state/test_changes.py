@@ -12,7 +12,7 @@ from torch import nn
 
 from minilayup.core.support.model_state.copier import LOG_LENGTH
 from minilayup.host.packing import pack, unpack
-from minilayup.runtime.model_state.changes import ChangeCopier, ModelCopy, find_changes, transfer
+from minilayup.runtime.model_state.changes import ChangeCopier, ComparableCopy, find_changes, transfer
 from minilayup.runtime.model_state.encoding import apply_record, encode
 
 
@@ -60,14 +60,14 @@ def test_random_edits_arrive(seed):
     rng = random.Random(seed)
     model = nn.Linear(1, 1)
     model.first, model.helper = draw(rng), SimpleNamespace(second=draw(rng))
-    initial, view, sent, received = (ModelCopy(copy.deepcopy(model)) for _ in range(4))
+    initial, view, sent, received = (ComparableCopy(copy.deepcopy(model)) for _ in range(4))
     assert not find_changes(initial, view)
 
     for _ in range(25):
         view.model.first = edit(rng, view.model.first)
         view.model.helper.second = edit(rng, view.model.helper.second)
         expected = get_state(view)
-        direct, decoded = ModelCopy(copy.deepcopy(model)), ModelCopy(copy.deepcopy(model))
+        direct, decoded = ComparableCopy(copy.deepcopy(model)), ComparableCopy(copy.deepcopy(model))
         transfer(initial, view, direct)
         apply_record(unpack(pack(encode(find_changes(initial, view), view))), decoded, None)
 
@@ -75,18 +75,18 @@ def test_random_edits_arrive(seed):
         apply_record(encode(changes, view), received, None)
         ChangeCopier(view, sent).apply(changes)
         assert [get_state(each) == expected for each in (view, direct, decoded, sent, received)] == [True] * 5
-    assert get_state(initial) == get_state(ModelCopy(model))
+    assert get_state(initial) == get_state(ComparableCopy(model))
 
 
 def test_references_to_parts_of_the_model_follow_the_copy():
     model = nn.Sequential(nn.LSTM(2, 2), nn.Linear(2, 2))
     model.blocks, model.by_module, model.step = list(model), {model[1]: 0}, model[1].forward
-    initial, view = ModelCopy(model), ModelCopy(copy.deepcopy(model))
+    initial, view = ComparableCopy(model), ComparableCopy(copy.deepcopy(model))
     assert not find_changes(initial, view)
 
     view.model.by_module[view.model[1]] += 1
     view.model.best = [view.model[1], view.model[1].weight]
-    direct, decoded = ModelCopy(copy.deepcopy(model)), ModelCopy(copy.deepcopy(model))
+    direct, decoded = ComparableCopy(copy.deepcopy(model)), ComparableCopy(copy.deepcopy(model))
     transfer(initial, view, direct)
     apply_record(encode(find_changes(initial, view), view), decoded, None)
     for target in (direct.model, decoded.model):
@@ -95,7 +95,7 @@ def test_references_to_parts_of_the_model_follow_the_copy():
 
 
 def test_dict_with_tensors_as_keys_and_values_keeps_its_pairs():
-    initial, view, decoded = (ModelCopy(nn.Linear(1, 1)) for _ in range(3))
+    initial, view, decoded = (ComparableCopy(nn.Linear(1, 1)) for _ in range(3))
     view.model.table = {torch.tensor(1.0): torch.tensor(10.0), torch.tensor(2.0): torch.tensor(20.0)}
     apply_record(encode(find_changes(initial, view), view), decoded, None)
     assert [(key.item(), value.item()) for key, value in decoded.model.table.items()] == [(1, 10), (2, 20)]
