@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import Node, node_creation_hook
+from torch.autograd.graph import node_creation_hook
 
 from ...core.support.checkpointing import is_checkpointing
 from ...core.support.flattening import disable_flattening
@@ -105,7 +105,7 @@ def _get_rng_state(device: torch.device) -> object:
 def mark_checkpointing() -> node_creation_hook:
     """Return a context for a forward pass that marks the autograd nodes of checkpointed blocks."""
 
-    def mark(node: Node) -> None:
+    def mark(node: Any) -> None:
         if is_checkpointing(node):
             node.metadata[CHECKPOINTED] = True
 
