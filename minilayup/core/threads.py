@@ -45,7 +45,7 @@ class ThreadGroup:
         self.error: BaseException | None = None
         self._conditions: dict[object, list[threading.Condition]] = {}  # For each key, one per waiting thread.
         self._alive = 0
-        self._waiting = 0
+        self._num_waiting = 0
         self._failed_at = 0.0
         self._is_stuck = False
 
@@ -79,11 +79,11 @@ class ThreadGroup:
         ``key`` is the object that the thread waits for, such as a queue.
         """
         self.check()
-        if self._waiting + 1 >= self._alive:  # No other thread could wake this one.
+        if self._num_waiting + 1 >= self._alive:  # No other thread could wake this one.
             raise Deadlock(DEADLOCK_MESSAGE)
         condition = threading.Condition(self.lock)
         self._conditions.setdefault(key, []).append(condition)
-        self._waiting += 1
+        self._num_waiting += 1
         condition.wait()
         self.check()
 
@@ -91,7 +91,7 @@ class ThreadGroup:
         """Resume all threads that wait for ``key``."""
         with self.lock:
             for condition in self._conditions.pop(key, ()):
-                self._waiting -= 1
+                self._num_waiting -= 1
                 condition.notify()
 
     def stop(self) -> None:
@@ -140,7 +140,7 @@ class ThreadGroup:
     def _remove_thread(self) -> None:
         """Count the calling thread as ended, which may leave no thread to wake the waiting ones."""
         self._alive -= 1
-        if self._alive > 0 and self._waiting == self._alive:
+        if self._alive > 0 and self._num_waiting == self._alive:
             self._fail(Deadlock(f"A thread has ended. {DEADLOCK_MESSAGE}"))
 
     def _fail(self, error: BaseException) -> None:
