@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from annotationlib import get_annotations
+from collections import Counter
 from functools import cache
 from graphlib import TopologicalSorter
 from importlib import import_module
@@ -96,6 +97,14 @@ def test_trainer_is_independent_of_custom_loops():
 def test_no_import_by_name_hides_a_cycle():
     by_name = [name for name, path in FILES.items() if 'import_module("minilayup' in path.read_text(encoding="utf-8")]
     assert by_name == []
+
+
+def test_only_documented_pairs_of_classes_share_a_name():
+    """The first four are counterparts of the core's. SGD is a method and a rule, and one Stream imitates CUDA's."""
+    nodes = (node for path in FILES.values() for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+    counts = Counter(node.name for node in nodes if isinstance(node, ast.ClassDef))
+    shared = {name: count for name, count in counts.items() if count > 1}
+    assert shared == dict.fromkeys(["Layer", "Replica", "Run", "View", "SGD", "Stream"], 2)
 
 
 @pytest.mark.slow
