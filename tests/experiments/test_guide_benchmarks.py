@@ -119,6 +119,7 @@ def test_rivals_meet_the_same_moving_straggler_and_only_a_permanent_one_is_dropp
         assert control == expected.get((ddp.slowdown, ddp.turn), [ddp._replace(ranks=1)])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_simulated_run_loses_accuracy_with_the_rule_as_the_stored_one_does():
     ddp = adam.MLP.scale(lr=8)

@@ -62,6 +62,7 @@ lu.compare(task, [lu.SGD()], samples=64, lr=0.1, engine="virtual", cache="cache"
 """
 
 
+@pytest.mark.ci_cases("kill-SIGKILL")
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="The test reads /dev/shm.")
 @pytest.mark.parametrize(("kill", "name"), [("killpg", "SIGTERM"), ("kill", "SIGKILL")])

@@ -39,7 +39,10 @@ def run_script(folder, code, *command):
 
 
 @pytest.mark.parametrize("form", ["script", "notebook"])
-def test_training_equals_a_plain_loop(form, tmp_path, forked_kernels):
+def test_training_equals_a_plain_loop(form, tmp_path, forked_kernels, is_subset):
+    """The subset of .ci/run trains with one engine in each form."""
+    engines = ["threads", "processes"] if not is_subset else ["threads" if form == "script" else "processes"]
+    (tmp_path / "engines.txt").write_text(" ".join(engines))
     shutil.copy(PROGRAM / "helpers.py", tmp_path)
     code = (PROGRAM / "main.py").read_text()
     if form == "script":
@@ -53,7 +56,7 @@ def test_training_equals_a_plain_loop(form, tmp_path, forked_kernels):
     plain = report["plain"]
     assert plain["persistent"] == plain["unchanged"]
     assert all(plain.get(name) != plain["unchanged"] for name in ("changed", "cached function", "lambda", "top level"))
-    for engine in ("threads", "processes"):
+    for engine in engines:
         assert report[engine] == plain
         assert report[f"draws on {engine}"] == {"distinct": 32, "also in the test set": 0}
 

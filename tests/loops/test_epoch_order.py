@@ -274,6 +274,7 @@ def test_one_process_has_the_batches_and_rates_of_a_plain_loop(seed):
     assert ported == plain
 
 
+@pytest.mark.ci_cases("9-3-0")
 @pytest.mark.slow
 @RANKS
 @pytest.mark.parametrize("cases", [9, pytest.param(90, marks=pytest.mark.exhaustive)])
@@ -493,6 +494,7 @@ def run_parts_of_two_epochs(straggler):
     return [*reports, (collect(loader, straggler, start=8, stop=20), list(enumerate(loader))[8:])]
 
 
+@pytest.mark.ci_cases("1-None", "2-1")
 @pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "straggler"), [(1, None), (2, 1), (3, 0)])
 def test_unfinished_epoch_does_not_affect_another_one(ranks, straggler):

@@ -32,6 +32,7 @@ def test_ranks_have_independent_rngs_and_can_start_data_loader_workers():
     assert set(first["draws"]).isdisjoint(second["draws"])
 
 
+@pytest.mark.ci_cases("forkserver", "fork")
 @pytest.mark.parametrize("start", ["forkserver", pytest.param("spawn", marks=slow), pytest.param("fork", marks=slow)])
 def test_ranks_and_calls_draw_different_numbers(start):
     draws = [tuple(draw.tolist()) for _ in range(2) for draw in lu.launch(torch.rand, 2, 8, start=start)]
@@ -77,6 +78,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.ci_cases("forkserver")
 @slow
 @pytest.mark.parametrize("start", ["forkserver", "spawn"])
 def test_ranks_differ_until_the_imported_script_sets_a_seed(start, tmp_path):

@@ -99,6 +99,7 @@ def fit_with_masks(straggler):
     return {(*case[:2], index): fit_with_mask(straggler, *case) for index, case in enumerate([*cases, *decayed])}
 
 
+@pytest.mark.ci_cases("2-1")
 @pytest.mark.slow
 @RANKS
 def test_real_ranks_train_with_a_mask_wherever_it_is_set(ranks, straggler):

@@ -192,6 +192,7 @@ def count_batches(reports):
     return Counter((index, batch) for report in reports for index, batch, _ in report["seen"])
 
 
+@pytest.mark.ci_cases("3-2")
 @pytest.mark.slow
 @pytest.mark.sampled
 @RANKS
@@ -262,6 +263,7 @@ def run_other_iterables(straggler):
     return steps, reports, [str(item.message) for item in caught if "own batches" in str(item.message)]
 
 
+@pytest.mark.ci_cases("3-2")
 @pytest.mark.slow
 @RANKS
 def test_rank_trains_on_its_own_batches_once_unless_they_are_a_shard_or_a_range(ranks, straggler):

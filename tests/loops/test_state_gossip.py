@@ -206,6 +206,7 @@ def fit_disjoint_features(straggler):
     return errors
 
 
+@pytest.mark.ci_cases("2-0")
 @pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "straggler"), [(2, 0), (3, 2)])
 def test_real_ranks_learn_each_others_features(ranks, straggler):

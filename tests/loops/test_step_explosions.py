@@ -306,6 +306,7 @@ def run_scripts():
     return {reaction: [run_script(reaction, wrapper) for wrapper in ("layup", "DDP")] for reaction in reactions}
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.slow
 @RANKS
 def test_scripts_that_check_the_loss_of_an_epoch_end_as_with_ddp(ranks):
@@ -368,6 +369,7 @@ def fit_after_each_cause(exchange):
     return [fit_with_reloads(exchange, *case) for case in product(("nan", "inf", "rate"), (False, True))]
 
 
+@pytest.mark.ci_cases("2-average", "3-push-sum")
 @pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "exchange"), [(2, "average"), (3, "average"), (3, "push-sum")])
 def test_real_ranks_recover_by_reloading(ranks, exchange):

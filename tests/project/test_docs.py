@@ -25,9 +25,10 @@ EXPECTED_OUTPUT = {
     "docs/from-ddp.md": "DDP() is the baseline",
     "docs/experiments.md": "SyncSGD()",
 }
+# The exhaustive pages tune whole comparisons. In .ci/run, tests/loops/test_guide.py runs the scripts of from-ddp.md.
 MARKS = {
     "README.md": [],
-    "docs/from-ddp.md": [pytest.mark.slow, pytest.mark.filterwarnings("error::UserWarning")],
+    "docs/from-ddp.md": [pytest.mark.exhaustive, pytest.mark.filterwarnings("error::UserWarning")],
     "docs/experiments.md": [pytest.mark.exhaustive],
 }
 

@@ -211,14 +211,21 @@ def test_barrier_after_each_step_fails():
 
 
 @pytest.mark.slow
-def test_lock_within_one_line_fails():
-    lock = threading.Lock()
+@pytest.mark.ci_cases("in the answer")  # The monitor cannot see a global lock, and takes seconds to detect each wait.
+@pytest.mark.parametrize("origin", ["in the answer", "global"])
+def test_lock_within_one_line_fails(origin):
+    global_lock = threading.Lock()
 
-    def update(view, lr):
-        for parameter in view.parameters():
-            with lock: parameter.data -= lr * parameter.grad  # noqa: E701  # fmt: skip
+    def answer(*arguments, **options):
+        lock = global_lock if origin == "global" else threading.Lock()
 
-    assert "with lock" in grade(make_hogwild(update=update)).yours
+        def update(view, lr):
+            for parameter in view.parameters():
+                with lock: parameter.data -= lr * parameter.grad  # noqa: E701  # fmt: skip
+
+        make_hogwild(update=update)(*arguments, **options)
+
+    assert "with lock" in grade(answer).yours
 
 
 @pytest.mark.slow

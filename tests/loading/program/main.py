@@ -152,7 +152,7 @@ if __name__ == "__main__":
         cases["top level"] = {"transform": rescale}
     report = {}
     use_pool(0)
-    for engine in ("threads", "processes"):
+    for engine in Path("engines.txt").read_text().split():
         report[engine] = {name: train(engine, **options) for name, options in cases.items()}
         report[f"draws on {engine}"] = count_draws(engine)
     helpers.pool = helpers.ThreadPoolExecutor(1)  # In a notebook, the plain loader has to fork.

@@ -69,7 +69,7 @@ def main(strategy, function, ending, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases("*-kill-file_system", "launch-raise-*", "train-sigint-file_system")
+@pytest.mark.ci_cases("train-kill-file_system", "launch-raise-*")
 @pytest.mark.parametrize("strategy", ["file_descriptor", "file_system"])
 @pytest.mark.parametrize(
     ("function", "ending"),

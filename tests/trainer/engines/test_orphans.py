@@ -91,6 +91,7 @@ def train_until_signal(folder, number):
     lu.train(fault_task.task(), lu.SyncSGD(2), seconds=600, engine="processes", watch=watch, progress=False)
 
 
+@pytest.mark.ci_cases("SIGKILL")
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGKILL], ids=lambda number: number.name)
 def test_folder_is_removed_if_a_signal_ends_the_whole_job(number, tmp_path):

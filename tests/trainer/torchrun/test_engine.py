@@ -98,6 +98,7 @@ def test_run_resumes_from_a_checkpoint(tmp_path):
     assert sum(map(sum, resumed["masses"])) == pytest.approx(len(resumed["masses"][0]))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_cli_under_torchrun_reports_the_result_once(tmp_path):
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=3", f"--master-port={free_port()}"]

@@ -136,6 +136,7 @@ def train_with_silent_rank(method):
         return lu.train(task, method, samples=2048, engine="torchrun", progress=False).lost_workers
 
 
+@pytest.mark.ci_cases("ddp")
 @slow
 @pytest.mark.parametrize("method", [lu.DDP(2), lu.LayUp(2)], ids=["ddp", "layup"])
 def test_rank_that_holds_the_gil_is_not_lost_by_default(method):
