@@ -49,7 +49,7 @@ class AllReduce:
         """Wait for all workers, and return the means on the device of this worker's tensors."""
         with self._threads.lock:
             while self._means is None:
-                self._threads.suspend(self)
+                self._threads.block(self)
         return self._means.take(self._devices[worker])
 
     def _average(self, inputs: list[list[Tensor | None]]) -> list[Tensor | None]:

@@ -1,7 +1,7 @@
 """Training threads: how they start, wait for each other and stop.
 
 Python threads train in parallel because PyTorch releases the GIL while it computes. Python cannot kill a thread, so
-each must stop by itself. Every wait for another thread's result therefore goes through `ThreadGroup.suspend`, which
+each must stop by itself. Every wait for another thread's result therefore goes through `ThreadGroup.block`, which
 raises `Stop` once any thread has failed. It also notices when no thread is left to end the wait.
 """
 
@@ -34,7 +34,7 @@ class ThreadGroup:
     """A set of threads that stop together at the first error.
 
     Attributes:
-        lock: Lock to hold around `suspend` and `wake`. It protects queues and all-reduces, but not the weights.
+        lock: Lock to hold around `block` and `wake`. It protects queues and all-reduces, but not the weights.
         stopped: Whether `stop` has been called.
         error: First exception in any thread, or None.
     """
@@ -73,10 +73,11 @@ class ThreadGroup:
         if self.error is not None:
             raise self.error
 
-    def suspend(self, key: object) -> None:
+    def block(self, key: object) -> None:
         """Suspend the calling thread until ``wake(key)``. The caller holds ``lock``, which is released meanwhile.
 
-        ``key`` is the object that the thread waits for, such as a queue.
+        ``key`` is the object that the thread waits for, such as a queue. To *block* is the usual verb for a thread that
+        waits, and is unrelated to the option ``update="block"``.
         """
         self.check()
         if self._num_waiting + 1 >= self._alive:  # No other thread could wake this one.
@@ -178,7 +179,7 @@ class Queue[Item]:
             while not self._items:
                 if self._producers == 0:
                     raise EOFError("The queue is closed and empty.")
-                self._threads.suspend(self)
+                self._threads.block(self)
             return self._items.popleft()
 
     def close(self) -> None:

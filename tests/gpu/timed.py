@@ -64,9 +64,9 @@ class ControlledClock(clocks.VirtualClock, clocks.RealClock):
         assert self.launch_lock._owner is None, "A thread waits for its GPU, and keeps the others from launching."
         super()._switch()
 
-    def suspend(self, key):
+    def block(self, key):
         self.launch_lock.leave()
-        super().suspend(key)
+        super().block(key)
 
     def sleep(self, seconds):
         self.launch_lock.leave()
@@ -91,7 +91,7 @@ class ControlledClock(clocks.VirtualClock, clocks.RealClock):
             if self._evaluator is self.program:
                 self.on_pause()
             else:
-                self.suspend("resumed")
+                self.block("resumed")
 
 
 @contextmanager

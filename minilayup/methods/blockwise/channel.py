@@ -69,7 +69,7 @@ class Channel(Mailbox):
             self._clock.sleep_until(self._busy_until)  # Messages must not pile up in front of a slow link either.
         with self._clock.lock:
             if self._capacity and self.has_arrived(self._capacity):
-                self._clock.suspend(self)  # Only until the next `get`, so that the link does not run empty.
+                self._clock.block(self)  # Only until the next `get`, so that the link does not run empty.
             self.put((self.transmit(size), receive))
 
     def get(self) -> Any:

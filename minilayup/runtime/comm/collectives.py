@@ -143,7 +143,7 @@ class Collectives:
         """Block until the predicate ``true`` holds. It is checked after every completed batch."""
         with self._clock.lock:
             while not true():
-                self._clock.suspend(self)
+                self._clock.block(self)
 
     def on_batch_done(self) -> None:
         """Wake the threads blocked in `wait_until`, so that they check their predicates again."""

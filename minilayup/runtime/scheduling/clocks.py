@@ -233,7 +233,7 @@ class VirtualClock(Clock):
     def call_later(self, seconds: float, action: Callable[[], None]) -> None:
         heapq.heappush(self._ready, (self._time + seconds, next(self._order), action))
 
-    def suspend(self, key: object) -> None:
+    def block(self, key: object) -> None:
         self.check()
         waiting = self._waiting.setdefault(key, deque())
         waiting.append(self.program)

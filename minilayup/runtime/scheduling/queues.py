@@ -1,4 +1,4 @@
-"""A queue and a barrier between training threads, built on ``suspend`` and ``wake`` to work on both clocks."""
+"""A queue and a barrier between training threads, built on ``block`` and ``wake`` to work on both clocks."""
 
 import threading
 from collections.abc import Callable
@@ -34,7 +34,7 @@ class Barrier:
             generation = self._generation
             self._open_if_complete()
             while generation == self._generation:
-                self._clock.suspend(self)
+                self._clock.block(self)
 
     def leave(self) -> None:
         """Remove the calling thread, which has finished, from the barrier's parties. The `Clock` calls this."""

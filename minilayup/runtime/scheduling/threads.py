@@ -134,9 +134,9 @@ class Clock(ThreadGroup):
         """Suspend the calling thread for ``seconds``."""
         raise NotImplementedError
 
-    def suspend(self, key: object) -> None:
+    def block(self, key: object) -> None:
         self.launch_lock.leave()
-        super().suspend(key)
+        super().block(key)
 
     def sleep_until(self, time: float) -> None:
         """Suspend the calling thread until the clock reaches ``time``, unless it already has."""
