@@ -19,7 +19,7 @@ from .hooks import Grads
 from .replica import Layer, Replica, average_weights, create_layers
 from .support import checks
 from .support.checks import check_argument
-from .support.guarded_view import GuardedGPUView, GuardedView, Guards
+from .support.passes import ModelSupport
 from .threads import Queue, ThreadFunction, ThreadGroup
 from .view import LayerCallback, Loss, View
 
@@ -86,7 +86,7 @@ def _run_threads(run: Run, functions: Sequence[ThreadFunction]) -> None:
 
     gpu.synchronize(run.devices)  # The replicas are complete before any thread reads them.
     try:
-        with run._guards.enable(num_threads=len(functions)):
+        with run._support.enable(num_threads=len(functions)):
             run.threads.run(functions)
     finally:
         gpu.synchronize(run.devices)
@@ -117,7 +117,7 @@ class Run:
         self.replicas: list[Replica] = []
         self.threads = ThreadGroup()
         self.started = 0
-        self._guards = Guards(self.model, self.threads)  # Support for unusual models, which no method relies on.
+        self._support = ModelSupport(self.model, self.threads)  # For unusual models. No method relies on it.
         self._iterator = itertools.islice(self.data, None)  # Like iter(), but once it has ended, it never restarts.
         self._iterator_lock = threading.Lock()
         self._assigned: list[deque[Any]] = [deque() for _ in range(self.workers)]
@@ -152,10 +152,14 @@ class Run:
         check_argument("weights", weights, weights in ("live", "stashed"), "'live' or 'stashed'")
 
         device = self.device(replica.worker)
-        if not gpu.is_gpu(device):
-            return GuardedView(self._guards, replica, self.loss, on_layer, update, weights)
-        stream = gpu.create_stream(device)
-        return GuardedGPUView(stream, self._side_streams, self._guards, replica, self.loss, on_layer, update, weights)
+        view: View
+        if gpu.is_gpu(device):
+            stream = gpu.create_stream(device)
+            view = gpu.GPUView(stream, self._side_streams, replica, self.loss, on_layer, update, weights)
+        else:
+            view = View(replica, self.loss, on_layer, update, weights)
+        self._support.attach(view)
+        return view
 
     def queue(self, producers: int = 1) -> Queue[Any]:
         """Create a queue between threads, which ends once each of its ``producers`` has closed it."""
@@ -163,7 +167,7 @@ class Run:
 
     def average(self) -> nn.Module:
         """Return a new model with the mean weights and BatchNorm statistics, and all other state from worker 0."""
-        averaged = self._guards.copy_with_state(self.replicas)  # Has everything but the weights.
+        averaged = self._support.copy_with_state(self.replicas)  # Has everything but the weights.
         average_weights(self.replicas, averaged)
         return averaged
 
@@ -202,7 +206,7 @@ class Run:
 
     def _load_batches(self, workers: Sequence[int]) -> list[Any]:
         """Return the next batch for each of the workers, on its device, or an empty list if too few remain."""
-        with self._guards.turns.lock:
+        with self._support.turns.lock:
             batches = list(itertools.islice(self._iterator, len(workers)))
         if len(batches) < len(workers):
             return []

@@ -7,6 +7,7 @@ as ``Tensor.view`` returns a new tensor on the same memory.
 
 import copy
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from torch import Tensor, nn
@@ -16,6 +17,7 @@ from .replica import Layer, Replica
 
 Loss = Callable[[nn.Module, Any], Tensor]
 LayerCallback = Callable[["View", Layer, Grads], None]
+Context = Callable[[], AbstractContextManager[Any]]
 
 
 class View:
@@ -33,6 +35,8 @@ class View:
     Attributes:
         module: The view's copy of the model.
         leaves: The trainable parameters of ``module``, grouped by layer. They are the leaves of the autograd graph.
+        around_forward: Context of the forward pass. `Run.view` uses it for unusual models, so you can step over it.
+        around_backward: Context of the backward pass, for the same purpose.
     """
 
     def __init__(
@@ -47,17 +51,21 @@ class View:
         self.leaves = self._create_leaves()
         self.module = self._copy_module(self._map_replacements())
         self._hooks = self._register_hooks(update)
+        self.around_forward: Context = nullcontext
+        self.around_backward: Context = nullcontext
 
     def forward(self, batch: Any) -> Tensor:
         """Run the forward pass of a batch, and return the loss to pass to `backward`."""
-        self._hooks.reset()
-        self._copy_to_stash()
-        return self._loss(self.module, batch)
+        with self.around_forward():
+            self._hooks.reset()
+            self._copy_to_stash()
+            return self._loss(self.module, batch)
 
     def backward(self, loss: Tensor) -> None:
         """Run the backward pass, and call ``on_layer`` for each layer that has gradients."""
-        loss.backward()
-        self._hooks.finish()
+        with self.around_backward():
+            loss.backward()  # The hooks run inside this call. To follow them, set a breakpoint in ``hooks.py``.
+            self._hooks.finish()
 
     def _create_leaves(self) -> list[list[nn.Parameter]]:
         leaves = []

@@ -1,8 +1,11 @@
 """The operations of a `Run`, and `train`, which gives the right result or says why not."""
 
 import gc
+import sys
 import threading
+import traceback
 import weakref
+from pathlib import Path
 
 import torch
 from core_cases import (
@@ -17,6 +20,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from minilayup import core
+from minilayup.core import gossip
+from minilayup.core.view import View
 
 
 def make_run(batches=(), workers=2, lr=0.5, momentum=0.0):
@@ -163,3 +168,46 @@ def test_replicas_are_freed_without_the_garbage_collector(method, workers):
         assert {storage() for storage in storages} == {None}
     finally:
         gc.enable()
+
+
+@every_method
+def test_methods_compute_with_the_taught_view(method, workers):
+    classes = set()
+
+    def recording_method(run):
+        create_view = run.view
+
+        def record_view(*args, **kwargs):
+            view = create_view(*args, **kwargs)
+            classes.add(type(view))
+            return view
+
+        run.view = record_view
+        return method(run)
+
+    core.train(make_model(), loss, make_batches(), recording_method, workers=workers)
+    assert classes == {View}
+
+
+def test_layup_step_calls_the_subfolder_once_per_pass_and_never_passes_through_it():
+    taught = Path(core.__file__).parent
+    callers = {}  # For each frame in the subfolder that a taught function has called, the name of that function.
+    stacks = []
+
+    def get_folder(frame):
+        return Path(frame.f_code.co_filename).parent
+
+    def on_call(frame, event, argument):
+        stack = [each for each, _ in traceback.walk_stack(frame) if each.f_globals["__name__"] != "contextlib"]
+        if frame.f_code in (loss.__code__, gossip.average.__code__):
+            stacks.append({folder for folder in map(get_folder, stack) if folder.is_relative_to(taught)})
+        elif get_folder(frame).is_relative_to(taught / "support") and get_folder(stack[1]) == taught:
+            callers[frame] = stack[1].f_code.co_name
+
+    def one_traced_worker(run):
+        worker, _ = core.layup(run)
+        return [lambda: (sys.settrace(on_call), worker()), lambda: None]  # A single thread would need less support.
+
+    core.train(make_model(), loss, make_batches(3), one_traced_worker, workers=2)
+    assert [name for name in callers.values() if name != "view"] == ["forward", "backward"] * 3
+    assert stacks == [{taught}] * 9  # The loss and both layers, for each batch.

@@ -7,8 +7,8 @@ the threads of such a model must take turns. The first forward pass decides whet
 
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
 from functools import cache
 from types import CodeType
@@ -26,6 +26,8 @@ LATE_MESSAGE = (
     "preserve_rng_state=False to checkpoint(). If they do, checkpoint them and draw those numbers from the first batch "
     "on, because that batch decides whether the threads take turns."
 )
+
+_NO_CONTEXT = nullcontext()
 
 _thread = threading.local()  # Its attribute is_guarded is True inside a `RewindGuard`.
 _setup_lock = threading.Lock()
@@ -57,21 +59,35 @@ class Turns:
 
     def use_single_thread(self) -> None:
         """Drop the lock, because the run has only one thread."""
-        self.lock = nullcontext()
+        self.lock = _NO_CONTEXT
         self.mode = Mode.EXCLUSIVE
 
-    def decide(self, forward: Callable[[], Tensor]) -> Tensor:
-        """Run the first forward pass, and choose the mode. The caller holds ``lock``."""
-        with node_creation_hook(self._on_node):
-            loss = forward()
+    def observe(self) -> AbstractContextManager[None]:
+        """Return a context for a forward pass. The first one chooses the mode. The caller holds ``lock``."""
+        return self._decide() if self.mode is Mode.UNDECIDED else _NO_CONTEXT
+
+    @contextmanager
+    def _decide(self) -> Iterator[None]:
+        with watch_checkpointing(self._on_checkpointed):
+            yield
         if self.mode is Mode.UNDECIDED:
             self.mode = Mode.CONCURRENT
-            self.lock = nullcontext()
-        return loss
+            self.lock = _NO_CONTEXT
 
-    def _on_node(self, node: Node) -> None:
-        if self.mode is Mode.UNDECIDED and is_checkpointing(node):
+    def _on_checkpointed(self, node: Node) -> None:
+        if self.mode is Mode.UNDECIDED:
             self.mode = Mode.EXCLUSIVE
+
+
+def watch_checkpointing(on_checkpointed: Callable[[Node], None]) -> AbstractContextManager[Any]:
+    """Return a context for a forward pass that reports each autograd node of a checkpointed block."""
+
+    def on_node(node: Node) -> None:
+        if _is_checkpointing(node):
+            on_checkpointed(node)
+
+    # The compiler would trace the hook after a graph break. Importing it for other models would take seconds.
+    return node_creation_hook(torch.compiler.disable(on_node) if "torch._dynamo" in sys.modules else on_node)
 
 
 class RewindGuard:
@@ -111,7 +127,7 @@ def _register_tool() -> int:
 
 
 def _on_set_rng_state(code: CodeType, offset: int) -> None:
-    if not getattr(_thread, "is_guarded", False) or not is_checkpointing(torch._C._current_autograd_node()):
+    if not getattr(_thread, "is_guarded", False) or not _is_checkpointing(torch._C._current_autograd_node()):
         return
     error = sys.exception()
     if isinstance(error, RuntimeError) and str(error) == LATE_MESSAGE:
@@ -124,7 +140,7 @@ def _on_set_rng_state(code: CodeType, offset: int) -> None:
         raise RuntimeError(LATE_MESSAGE)
 
 
-def is_checkpointing(node: Node | None) -> bool:
+def _is_checkpointing(node: Node | None) -> bool:
     """Return whether the thread runs a checkpointed block, given the node that autograd is creating or running."""
     if node is not None and "Checkpoint" in node.name():  # With use_reentrant=True, and in other libraries.
         return True
@@ -132,4 +148,4 @@ def is_checkpointing(node: Node | None) -> bool:
     if hooks is None:
         return False
     pack_hook, _ = hooks
-    return getattr(pack_hook, "__module__", None) == "torch.utils.checkpoint"
+    return "checkpoint" in (getattr(pack_hook, "__module__", None) or "")  # torch.utils.checkpoint, or a copy of it.

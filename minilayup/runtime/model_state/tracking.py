@@ -127,7 +127,8 @@ class TrackedLoss:
 
     def __call__(self, model: nn.Module, data: Any) -> Tensor:
         state = self._states.get_own(self._layer, self._device)
-        return state.run_forward(self._view, lambda: self._loss(model, data))
+        with state.around_forward(self._view):
+            return self._loss(model, data)
 
 
 class ModelStates:

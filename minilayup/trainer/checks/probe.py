@@ -1,13 +1,12 @@
 """Trial passes that check the loss and find a model's `Traits`. They run on copies and restore the RNG state."""
 
-import sys
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import node_creation_hook
 
-from ...core.support.checkpointing import is_checkpointing
+from ...core.support.checkpointing import watch_checkpointing
 from ...core.support.flattening import disable_flattening
 from ...core.support.model_state.attributes import ModelCopy
 from ...core.support.model_state.changes import ChangeDetector
@@ -102,15 +101,13 @@ def _get_rng_state(device: torch.device) -> object:
     return torch.get_rng_state().tolist(), get_device_rng_states([device])
 
 
-def mark_checkpointing() -> node_creation_hook:
+def mark_checkpointing() -> AbstractContextManager[Any]:
     """Return a context for a forward pass that marks the autograd nodes of checkpointed blocks."""
 
     def mark(node: Any) -> None:
-        if is_checkpointing(node):
-            node.metadata[CHECKPOINTED] = True
+        node.metadata[CHECKPOINTED] = True
 
-    # The compiler would trace the hook after a graph break. Importing it for other models would take seconds.
-    return node_creation_hook(torch.compiler.disable(mark) if "torch._dynamo" in sys.modules else mark)
+    return watch_checkpointing(mark)
 
 
 def has_checkpointing(loss: Tensor) -> bool:

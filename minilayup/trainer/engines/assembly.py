@@ -160,7 +160,7 @@ class Assembly:
         view = view_class(replica, tracked, *args, **kwargs)
         tracked.attach(view.module, plan.traits.resized)
         guard.record_slots(view.module)  # Before the view gets a thread's state, which can replace buffers.
-        disable_flattening(view.module)  # Unlike in the core, a copy of the module gets the real method again.
+        disable_flattening(view.module)
         # The guard would mistake a dataset's random numbers for the model's.
         if self._has_concurrent_passes() and not plan.traits.only_loading_is_random:
             view.rewind_guard = RewindGuard(replica.device)

@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from torch import Tensor
-
 from .attributes import Attribute, Kind, Location, ModelCopy, classify
 from .changes import AttributeGroup, ChangeDetector, list_ids
 from .copier import Copier
@@ -60,8 +58,9 @@ class ThreadState:
         self._large_locations: dict[int, Location] = {}  # A copy that shares such an object treats it as an original.
         self._known_views: weakref.WeakSet[ViewState] = weakref.WeakSet()
 
-    def run_forward(self, view: ViewState, compute: Callable[[], Tensor]) -> Tensor:
-        """Give a view the thread's attributes, and run a forward pass on it."""
+    @contextmanager
+    def around_forward(self, view: ViewState) -> Iterator[None]:
+        """Give a view the thread's attributes for the enclosed forward pass."""
         owner = None if view.owner is None else view.owner()
         if owner is not None and owner is not self:
             self._take_over(view, owner)
@@ -69,11 +68,11 @@ class ThreadState:
         with self.lock:
             keeps_view = view is self.view and not self.is_saving
             if keeps_view:
-                return compute()
-            is_stateless = not (self._by_forward or self._by_backward or self._uncertain)
-            if is_stateless and owner is self:
-                return self._run_stateless(view, compute)
-            return self._run_stateful(view, compute)
+                yield
+            elif owner is self and not (self._by_forward or self._by_backward or self._uncertain):
+                yield from self._run_stateless(view)
+            else:
+                yield from self._run_stateful(view)
 
     def get_latest(self) -> ModelCopy | None:
         """Return the model that has the thread's attributes, or None if they are the initial ones."""
@@ -98,33 +97,30 @@ class ThreadState:
             self.view = None
             self.is_saving = True
 
-    # Forward passes
+    # Forward passes. Each runs at the `yield` in `_compute_on`.
 
-    def _run_stateful(self, view: ViewState, compute: Callable[[], Tensor]) -> Tensor:
+    def _run_stateful(self, view: ViewState) -> Iterator[None]:
         """Restore the attributes, run a pass, find out what it has changed, and save that."""
         self._by_backward |= view.detector.find_changes()
         if view is not self.view:
             self._move_to(view)
-        loss = self._compute_on(view, compute)
+        yield from self._compute_on(view)
         self._by_forward |= view.detector.find_changes()
         view.detector.ignore_contents(self._by_forward)  # Further changes to them would tell nothing new.
         if self.is_saving or self._by_forward:
             self._save_all(view)
-        return loss
 
-    def _run_stateless(self, view: ViewState, compute: Callable[[], Tensor]) -> Tensor:
+    def _run_stateless(self, view: ViewState) -> Iterator[None]:
         """Run a pass of a model that has changed nothing so far. It needs one comparison, and no copy."""
-        loss = self._compute_on(view, compute)
+        yield from self._compute_on(view)
         if changes := view.detector.find_changes():
             self._uncertain |= changes  # The view's previous backward pass may have made them.
             self._save_all(view)
-        return loss
 
-    def _compute_on(self, view: ViewState, compute: Callable[[], Tensor]) -> Tensor:
+    def _compute_on(self, view: ViewState) -> Iterator[None]:
         self.view = None  # A reader gets the saved attributes meanwhile.
-        loss = compute()
+        yield
         self.view = view
-        return loss
 
     # Moving between views
 

@@ -1,37 +1,45 @@
-"""The `View` that `train` uses, which is also right for unusual models."""
+"""The support for unusual models, which `Run.view` attaches to a view as one context around each pass."""
 
 import copy
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from torch import Tensor, nn
+from torch import nn
 
-from ..gpu import GPUView
 from ..replica import Replica
 from ..threads import ThreadGroup
 from ..view import View
 from .checkpointing import Mode, RewindGuard, Turns
+from .flattening import disable_flattening
 from .model_state.attributes import ModelCopy
 from .model_state.result import ThreadStates, copy_with_state
 from .model_state.tracking import ThreadState, ViewState
 
 
-class Guards:
-    """The state that the guarded views of one run share.
+class ModelSupport:
+    """One run's support for gradient hooks, recurrent layers, activation checkpointing and attributes that change.
 
     Attributes:
-        model: The user's model.
-        turns: The turns that the threads take for activation checkpointing.
+        turns: The turns that the threads take for activation checkpointing. A thread also loads a batch in its turn,
+            because loading may draw random numbers.
     """
 
     def __init__(self, model: nn.Module, threads: ThreadGroup) -> None:
-        self.model = model
         self.turns = Turns(threads.lock)
+        self._model = model
         self._states: dict[Replica, ThreadStates] = {}
         self._is_finished = False
+
+    def attach(self, view: View) -> None:
+        """Prepare a new view's module, and give the view its contexts for both passes."""
+        _copy_gradient_hooks(self._model, view.module)
+        disable_flattening(view.module)
+        contexts = _PassContexts(view, self.turns, self._states.setdefault(view.replica, {}))
+        view.around_forward = contexts.around_forward
+        view.around_backward = contexts.around_backward
 
     @contextmanager
     def enable(self, num_threads: int) -> Iterator[None]:
@@ -45,13 +53,36 @@ class Guards:
         """Return a new model with the first thread's attributes, and the replicas' mean BatchNorm statistics."""
         return copy_with_state(replicas, self._states, self._is_finished)
 
-    def get_state(self, replica: Replica) -> ThreadState:
-        """Return the calling thread's model state for a replica."""
-        states = self._states.setdefault(replica, {})
+
+class _PassContexts:
+    """The contexts around the passes of one view. They do not refer to the view, which would keep it alive."""
+
+    def __init__(self, view: View, turns: Turns, thread_states: ThreadStates) -> None:
+        self._replica = view.replica
+        self._turns = turns
+        self._thread_states = thread_states
+        self._rewind_guard = RewindGuard(view.layers[0].flat.device)
+        self._places = _list_places(view.module)
+        self._view_state = ViewState(ModelCopy(view.module))
+
+    @contextmanager
+    def around_forward(self) -> Iterator[None]:
+        """Give the view the thread's attributes, and check afterward that the parameters are still in the replica."""
+        with self._turns.lock, self._turns.observe(), self._get_thread_state().around_forward(self._view_state):
+            yield
+        _check_places(self._places)
+
+    @contextmanager
+    def around_backward(self) -> Iterator[None]:
+        """Ensure that activation checkpointing either has its turn or cannot rewind the RNG."""
+        with self._rewind_guard if self._turns.mode is Mode.CONCURRENT else self._turns.lock:
+            yield
+
+    def _get_thread_state(self) -> ThreadState:
         name = threading.current_thread().name
-        if name not in states:
-            states[name] = ThreadState(partial(_copy_attributes, replica.module))
-        return states[name]
+        if name not in self._thread_states:
+            self._thread_states[name] = ThreadState(partial(_copy_attributes, self._replica.module))
+        return self._thread_states[name]
 
 
 class _Place(NamedTuple):
@@ -61,47 +92,6 @@ class _Place(NamedTuple):
     name: str
     parameter: nn.Parameter
     address: int | None
-
-
-class GuardedView(View):
-    """A `View` that keeps the model's attributes and gradient hooks, and supports activation checkpointing.
-
-    The arguments after ``guards`` are those of `View`.
-    """
-
-    def __init__(self, guards: Guards, *args: Any) -> None:
-        super().__init__(*args)
-        self._guards = guards
-        self._rewind_guard = RewindGuard(self.layers[0].flat.device)
-        self._places = _list_places(self.module)
-        _copy_gradient_hooks(guards.model, self.module)
-        _disable_flattening(self.module)
-        self._state = ViewState(ModelCopy(self.module))
-
-    def forward(self, batch: Any) -> Tensor:
-        turns = self._guards.turns
-        with turns.lock:
-            if turns.mode is Mode.UNDECIDED:
-                loss = turns.decide(partial(self._forward_with_state, batch))
-            else:
-                loss = self._forward_with_state(batch)
-        _check_places(self._places)
-        return loss
-
-    def backward(self, loss: Tensor) -> None:
-        turns = self._guards.turns
-        context = self._rewind_guard if turns.mode is Mode.CONCURRENT else turns.lock
-        with context:
-            super().backward(loss)
-
-    def _forward_with_state(self, batch: Any) -> Tensor:
-        thread_state = self._guards.get_state(self.replica)
-        compute = partial(super().forward, batch)
-        return thread_state.run_forward(self._state, compute)
-
-
-class GuardedGPUView(GPUView, GuardedView):
-    """A `GuardedView` on a GPU. It takes ``stream`` and ``side_streams``, then the arguments of `GuardedView`."""
 
 
 def _copy_attributes(module: nn.Module) -> ModelCopy:
@@ -116,17 +106,6 @@ def _copy_gradient_hooks(model: nn.Module, module: nn.Module) -> None:
         if parameter.requires_grad and parameter._backward_hooks:
             for hook in parameter._backward_hooks.values():
                 module.get_parameter(name).register_hook(hook)
-
-
-def _disable_flattening(model: nn.Module) -> None:
-    """Make ``flatten_parameters()`` do nothing. With cuDNN, it would move an RNN's weights out of the replica."""
-    for module in model.modules():
-        if isinstance(module, nn.RNNBase):
-            vars(module)["flatten_parameters"] = _noop  # Unlike a lambda, this can be pickled.
-
-
-def _noop() -> None:
-    pass
 
 
 def _list_places(model: nn.Module) -> list[_Place]:
