@@ -44,13 +44,19 @@ class Task:
     applies to a single test tensor, or to a tuple from ``Tensor.split``, is guessed from the shapes and dtypes of the
     training data. To be explicit, pass a `DataLoader`.
 
+    To tie two weights, assign the parameter, as in ``decoder.weight = encoder.weight``, and not its ``.data``. Hooks
+    from ``register_hook`` and ``register_post_accumulate_grad_hook`` are copied to every worker. A hook's closure,
+    default arguments and ``self`` refer to the worker's copy of the model, but a global variable refers to the
+    untrained original.
+
     Attributes:
         model: Function without arguments that returns a new `nn.Module`. A module is also accepted and is copied for
             each run. It trains as after ``model.train()``. To keep a submodule in evaluation mode, override that
             method. A model that is in training mode is rejected if the call would switch a submodule to that mode.
         train: Training data: tensors, a list of samples, a map-style Dataset or a `DataLoader`. It is wrapped in
             `Rows`. A loader provides its samples, its ``collate_fn``, its worker processes, and defaults for
-            ``batch_size`` and ``shuffle``.
+            ``batch_size`` and ``shuffle``. With a ``SubsetRandomSampler``, the task uses that subset, and with a
+            ``DistributedSampler``, the whole dataset.
         test: Test data, in any of the same forms. A loader's own batches are evaluated.
         loss: Function ``(module, batch)`` that returns the mean loss of the batch as a scalar tensor. Evaluations call
             it on the test batches too, with the module in evaluation mode.

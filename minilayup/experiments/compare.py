@@ -93,6 +93,11 @@ def compare(
 ) -> Comparison:
     """Train each method once per seed, from the same initial weights and with the same budget.
 
+    A NaN or infinite score does not stop the comparison. Neither does an accuracy that raises an exception for a
+    diverged model, whose score is then NaN. Tuning rules out a learning rate or configuration with such a score at any
+    evaluation after the initial one. JSON has ``null`` for NaN and infinity, so a cached run shows an infinite loss as
+    NaN.
+
     Args:
         task: The model, data and loss.
         methods: A list of methods, or ``{name: method}`` to choose their display names. The first is the baseline.
@@ -123,10 +128,12 @@ def compare(
         progress: Whether to show a progress bar.
         title: Title of the comparison. Defaults to the task, the budget and the stragglers.
         into: A comparison to fill in place, so that finished runs survive an exception.
-        done: Callback that receives the method's name and the outcome after each run. It may print.
-        **options: Any other arguments of `minilayup.train`, such as ``optimizer`` or ``cuda_graphs``, except
-            ``seed``, ``save`` and ``save_every``. Pass ``{name: value}`` to set one for some methods only. Callbacks
-            are called in every run, including tuning runs.
+        done: Callback that receives the method's name and the outcome after each run. It may print. The outcome is a
+            `Result` or a `Diverged` error. Tuning runs are not reported.
+        **options: Any other arguments of `minilayup.train`, such as ``optimizer`` or ``cuda_graphs``, except ``seed``,
+            ``save`` and ``save_every``. Pass ``{name: value}`` to set one for some methods only. Callbacks are called
+            in every run, including tuning runs. A callback that keeps state should reset it when ``point.samples ==
+            0``. With ``cuda_graphs="auto"``, only the methods that cannot use graphs run eagerly.
 
     Returns:
         The runs of all methods. Their models are on the CPU, regardless of ``devices``. After Ctrl-C, these are the

@@ -94,6 +94,12 @@ def simulate(
     The methods train a small stand-in with the model's layer sizes on the virtual clock. It does not learn, so the
     result says nothing about the time to an accuracy. ``docs/benchmarks.md`` compares predictions with physical GPUs.
 
+    Times have no jitter, gradients have the parameters' dtype, and merging a message takes no time. Build the model
+    with its buffers, because DDP broadcasts them before every forward pass.
+
+    The stand-in merges adjacent layers until it has at most 32, with the default ``steps``. The predicted staleness is
+    therefore rough, and it is too low with few ``steps``. The number of exchanges can be a tenth too low.
+
     Args:
         model: A module, which may be on the meta device, and whose layers are assumed to take equal time. Or a `Task`,
             whose layers take time in proportion to their FLOPs. Or a table with one row per layer, input side first:

@@ -32,6 +32,14 @@ def resolve_optimizer(
 ) -> Rule:
     """Return the `Rule` that the optimizer arguments of `minilayup.train` describe. It does not refer to the model.
 
+    Every parameter group needs a learning rate, which is converted to a float. Each replica starts from a copy of an
+    instance's state, and the threads of one replica share that state without a lock. The trial steps that check an
+    optimizer cannot detect behavior that starts later.
+
+    Master weights in an optimizer's state must be one tensor with the values of the weights. A method that merges
+    weights then moves that copy too. The momentum of sparse gradients is dense, so it matches PyTorch's only up to
+    rounding.
+
     Args:
         model: The model to train.
         template: The user's module, if ``model`` is a copy of it. An optimizer may hold the parameters of either.

@@ -1,4 +1,11 @@
-"""A `TracedGPUView` that replays the CUDA graphs of `minilayup.runtime.gpu.graphs` for the batches that fit them."""
+"""A `TracedGPUView` that replays the CUDA graphs of `minilayup.runtime.gpu.graphs` for the batches that fit them.
+
+The threads of a process take turns to launch their batches. If the host is the limit, a thread can launch several
+batches in a turn of 5 ms, so asynchronous methods have less staleness than when the GPU is the limit.
+
+Each view keeps the memory of its activations and gradients for the whole run, and with ``weights="stashed"`` a second
+stash.
+"""
 
 import threading
 from collections.abc import Callable, Iterator

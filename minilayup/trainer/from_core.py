@@ -63,6 +63,17 @@ class FromCore(Method):
     The function is called several times, first to count its threads and replicas without starting them. It is called
     again after each checkpoint, which resets the local variables of its threads.
 
+    These things also differ from the core:
+
+    * In the first call, ``run.lr``, ``run.momentum``, ``run.seed`` and ``run.devices`` have the defaults of
+      `minilayup.core.train`, so check their values only inside a thread.
+    * The function may create at most one replica per worker, in worker order. For a server's weights, clone each
+      ``layer.flat``.
+    * Changes to the weights that bypass ``run.write`` and ``run.step`` do not count toward staleness.
+    * The keys of ``slow=`` are thread indices. Only forward and backward passes are slowed, so return a server thread
+      last.
+    * ``run.threads``, ``run.data`` and ``run.on_batch`` are not available, and ``run.lr`` cannot be assigned to.
+
     Args:
         function: A method as `minilayup.core.train` takes it. Set its options with ``functools.partial``.
         workers: Number of workers, as in `minilayup.core.train`.

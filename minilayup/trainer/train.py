@@ -120,7 +120,9 @@ def train(
             no accuracy function.
         batch_size: Samples per batch, for each worker. A training `DataLoader` replaces the default with its own.
         lr: Learning rate. Overrides the learning rate of ``rule`` or ``optimizer``.
-        rule: A built-in optimizer, from `minilayup.rules`. Default: ``rules.SGD(lr=0.05)``.
+        rule: A built-in optimizer, from `minilayup.rules`. Default: ``rules.SGD(lr=0.05)``. It matches `torch.optim`
+            with ``fused=True`` on GPUs and ``foreach=False`` on the CPU, unless its ``fused`` is set. Its checkpoints
+            depend on neither ``fused`` nor the device, and `resume` does not need it again.
         schedule: Function from the number of samples seen to a learning rate multiplier. Default: constant.
         optimizer: A `torch.optim` optimizer instead of ``rule``: a class, a function that takes the model and returns
             an optimizer or a list of them, or an instance built on the module that was passed to the `Task`.
@@ -133,7 +135,8 @@ def train(
         max_layer_grad_norm: Limit on the L2 norm of each layer's gradient.
         engine: How the workers are executed: "threads", "virtual" (on a simulated clock), "processes" or "torchrun"
             (in a script launched by torchrun). To set options, pass an instance such as ``Virtual(jitter=0)``.
-        devices: Devices for replicas and data. Worker ``w`` uses ``devices[w % len(devices)]``. Default: the CPU.
+        devices: Devices for replicas and data. Worker ``w`` uses ``devices[w % len(devices)]``. Default: the CPU. A
+            rank of torchrun makes its entry the current device.
         seed: Seed for initialization, data order, peer selection, timing jitter and dropout.
         shuffle: Whether to reshuffle the training samples every epoch. If False, they are visited in order. A
             training `DataLoader` replaces the default with its own setting.
@@ -150,12 +153,15 @@ def train(
         layers: How to group parameters into layers, the units that are updated and sent: "module", "parameter",
             "block" (for example, one layer per GPT block), or a list of the names of the blocks.
         autocast: "bfloat16", or "float16" with dynamic loss scaling, to compute under `torch.autocast`. The backward
-            pass then uses the copy of the weights that the forward pass made, not the latest weights.
+            pass then uses the copy of the weights that the forward pass made, not the latest weights. After an
+            overflow, the skipped layers keep their weights and optimizer state. The batch still counts toward the
+            budget, the schedule and staleness, and gossip continues.
         channels_last: Whether to use `torch.channels_last` for inputs and weights.
-        cuda_graphs: Whether to replay the forward and backward passes from CUDA graphs, which takes far less host
-            time. A replay runs none of the Python code of the model or the loss, so counters, branches, hooks and
-            Python numbers keep the effect that they had before training. With True, a run that cannot use graphs
-            raises an error. With "auto", it runs eagerly, after a warning unless it is on the CPU.
+        cuda_graphs: Whether to replay the forward and backward passes from CUDA graphs, which takes far less host time.
+            A replay runs none of the Python code of the model or the loss, so counters, branches, hooks and Python
+            numbers keep the effect that they had before training. With True, a run that cannot use graphs raises an
+            error. With "auto", it runs eagerly, after a warning unless it is on the CPU. `Result.settings` has the key
+            "cuda_graphs" only if the run has used them.
         save: Path of a checkpoint for `resume`. It is written at the end of the run, and on Ctrl-C or SIGTERM.
             An existing ``run.pt`` that the run does not continue is kept as ``run.1.pt``. If a write fails or the
             state is doubtful, training continues with a warning; see `Result.unsaved`.
@@ -165,6 +171,8 @@ def train(
         watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
         on_evaluation: Callback ``(point, model)`` that receives each evaluation and a copy of the averaged model, on
             the calling thread while training is paused. It may change the datasets. If it returns True, the run stops.
+            A change to a dataset applies to the batches that workers take after the call. The loader's arguments are
+            read only once, and other processes do not see changes to global variables or class attributes.
         resume: Whether to continue from ``save`` if that file exists, so that a restarted job can repeat the same
             call. If the checkpoint is of a finished run, its result is returned without training, with a warning.
             An edited optimizer raises an error. So does an edited schedule or scheduler, unless the limit on samples

@@ -46,6 +46,13 @@ class BlockwiseMethod(Method):
       and blocks on different devices cannot share a buffer that changes.
     - Blocks on one GPU share its random number generator, so their dropout masks depend on timing.
 
+    Only `SyncPipeline` and `FeedbackAlignment` take ``micro_batches`` and ``max_grad_norm``. After an overflow in
+    float16, they skip the whole step. The other methods skip the overflowing block and whatever depends on its
+    gradient. Each of their blocks has its own loss scale, and its overflows count separately.
+
+    The blocks call the modules inside the model and its nested ``nn.Sequential`` containers directly. Apply module
+    hooks, ``torch.compile`` and activation checkpointing to those modules, not to the containers.
+
     Args:
         blocks: Number of blocks. See `minilayup.methods.blockwise.partition.partition_model`.
     """

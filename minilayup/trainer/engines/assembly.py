@@ -148,7 +148,12 @@ class Assembly:
         return observer
 
     def _make_view(self, replica: Replica, loss: Loss, *args: Any, **kwargs: Any) -> View:
-        """Create a CPU or GPU `View` of a replica that computes in the `Plan`'s precision and memory format."""
+        """Create a CPU or GPU `View` of a replica that computes in the `Plan`'s precision and memory format.
+
+        The view raises an error if activation checkpointing rewinds the RNG although the threads do not take turns. It
+        cannot detect that if the first batch draws from PyTorch's global RNG while it is loaded, but not in the forward
+        pass.
+        """
         plan = self._plan
         loss = apply_formats(loss, replica.device, plan.autocast, plan.channels_last)
         guard = ReassignmentGuard(loss, plan.traits.reassigned)

@@ -56,6 +56,17 @@ class Processes:
     which forces the slower "spawn", unless you pass that loader another ``multiprocessing_context``. After the error
     "AF_UNIX path too long", set ``TMPDIR`` to a shorter path.
 
+    Workers inherit PyTorch's default dtype and its precision, cuDNN, attention and determinism settings. Set
+    environment variables for ``torch.compile`` before the first run. Each worker reseeds the random generators that its
+    copy of a ``Dataset`` holds, and those that are global variables.
+
+    Lambdas, local definitions and notebook code are sent as copies. If the task uses such code from your script,
+    workers do not import the script, so its top-level setup does not run in them.
+
+    Unless the loader has ``num_workers``, the training set is pickled after each call of ``on_evaluation``, and sent to
+    the workers again if it differs. Its tensors move into shared memory, so change them directly, and not through a
+    NumPy array from before the run.
+
     Args:
         start: The multiprocessing start method. "forkserver" forks workers almost instantly from a server that has
             imported PyTorch and stays alive until Python exits. "spawn" starts a new interpreter per worker, which

@@ -6,6 +6,8 @@ to a stream. Every run starts new threads, so each of them computes one batch th
 This happens at the start and after each checkpoint, without the backward hooks on modules, parameters and the loss. If
 the loss updates tensors of its own, the batch is omitted and the first step is slower. With
 ``cuda_graphs``, `capture_passes` takes the place of the batch.
+
+Only the global RNGs are restored, so the batch advances any ``torch.Generator`` that the user has created.
 """
 
 from collections.abc import Callable, Sequence

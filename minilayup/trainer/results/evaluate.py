@@ -17,6 +17,8 @@ Other test data of a custom task are evaluated at the training batch size. To sa
 weights and far smaller activations gets larger batches. That requires test data in tensors, no named metrics, and a
 score from ``tasks.classification_*``. A model whose forward pass changes its attributes, such as a hidden state, always
 gets batches of exactly the training size, and a smaller last one. `fit_batches` says what happens if it rejects that.
+
+On a busy or many-core machine, ``torch.set_num_threads(1)`` speeds up evaluation.
 """
 
 import math

@@ -264,6 +264,9 @@ class RealObserver(Recorder):
     the launches. With ``by_layer``, the thread is therefore *paced*: it waits for the GPU before and after each pass,
     and after each layer.
 
+    On a GPU, a straggler's compute time excludes waiting and other workers' kernels. Work that a GPU finishes after an
+    evaluation has begun counts as training time.
+
     Attributes:
         runs_ahead: Whether a paced thread waits for the layer before the last instead, so that its GPU does not idle.
     """

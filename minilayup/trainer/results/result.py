@@ -85,6 +85,11 @@ def format_metrics(metrics: dict[str, float]) -> str:
 class Result:
     """The result of a finished training run.
 
+    If a forward pass changes the model's state, ``model`` has the state of the lowest surviving worker. The model may
+    share its frozen weights with other models, so call `copy.deepcopy` on it before using it from several threads. On a
+    machine with several GPUs, do not call ``torch.cuda.set_device`` between training and saving it. Saving may copy the
+    shared weights, and PyTorch allocates that copy on the current GPU.
+
     Attributes:
         method: The method's constructor call, such as "LayUp(workers=4)".
         task: Name of the task.
