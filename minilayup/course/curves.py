@@ -19,6 +19,8 @@ Curve = tuple[Sequence[float], Sequence[float]]  # Seconds and test accuracies, 
 def measure_curve(train: Callable[[nn.Module, list[Any]], nn.Module], batches: int = 400) -> Curve:
     """Train an MLP on Fashion-MNIST in ten parts, and return its test accuracy against the wall-clock time.
 
+    This does not suit gossip, because each part returns one model, which averages the replicas in between.
+
     Args:
         train: Function that trains a model on a list of ``(x, y)`` batches and returns the trained model. Every
             function gets the same initial weights and batches, and one intra-op thread.

@@ -6,7 +6,8 @@ never stored.
 
 An instructor may keep the key set all term, so it does not say what was handed out. Only the notebooks do, and a single
 notebook from a class-wide handout looks just like an individual one whose author has replaced the parameters. Its grade
-therefore stays open, unless the lesson is known to be class-wide.
+therefore stays open, unless the lesson is known to be class-wide. With a key, that takes three students' notebooks that
+agree. If a lesson has individual handouts, the grade book remembers ``--numbers`` for it only with ``--again``.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -16,6 +16,8 @@ def confirm_grades(
 ) -> Iterator[str]:
     """Make the open grades of some students final as they stand, and yield a line on each.
 
+    Points that were recorded before a grade became open stay. Only ``--again`` without the cause lowers them.
+
     Args:
         book: The grade book.
         resolutions: The instructor's decisions, and through them the enrollment.

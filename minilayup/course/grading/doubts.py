@@ -17,7 +17,10 @@ NEWER_PYTHON = "It may need a newer Python than the grader's {}.{}".format(*sys.
 
 
 def list_doubts(notebook: Notebook, judgment: Judgment) -> list[str]:
-    """Return a note for each reason to leave a notebook's grade open, or none if the grade is final."""
+    """Return a note for each reason to leave a notebook's grade open, or none if the grade is final.
+
+    An unfinished stub is no such reason, and neither is a failure that the saved outputs show too.
+    """
     has_other_parameters = MISMATCH_NOTE.format(lesson=notebook.lesson) in judgment.notes
     passed = [id for id in judgment.missing if notebook.shows(f"{id} ✔ Passed") and not has_other_parameters]
     doubts = [f"exercise {id} passed in the saved notebook, but not in the grader" for id in passed]

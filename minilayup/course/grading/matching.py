@@ -1,4 +1,9 @@
-"""Matching of submissions to students. A match that is in doubt is left to the instructor."""
+"""Matching of submissions to students. A match that is in doubt is left to the instructor.
+
+A match is in doubt if a name fits several students or none, if two accounts fit one student, or if a key may apply to
+the submission and its author is on no roster. Without a key, a Canvas account whose ID is missing from Canvas's roster
+is graded as a new student.
+"""
 
 import re
 from collections import Counter, defaultdict

@@ -2,6 +2,9 @@
 
 Each part runs in a workspace of its own, so a limit that it reaches costs no other part. The tests have short time
 limits, which a classmate's code could use up. After a timeout, a part's failed tests therefore run again, alone.
+
+The student's files are copied over the handout's package, so submitted tests and pytest settings have no effect. If a
+submission has several copies of the package, the best one counts.
 """
 
 import json

@@ -89,7 +89,11 @@ def _write_canvas_feedback(file: Path, texts: Mapping[str, str]) -> None:
 
 
 def write_tables(folder: Path, results: ClassResults) -> None:
-    """Write only the grade tables and the import files."""
+    """Write only the grade tables and the import files.
+
+    ``moodle.csv`` has only the assignment that was graded last, because Moodle renumbers the participants for each. A
+    submission without a notebook has an empty grade for Moodle, and no row in the lesson's file for Canvas.
+    """
     unmatched = [
         replace(record, name=record.name or record.student, notes=[f"not graded: {note}" for note in record.notes])
         for record in results.submissions

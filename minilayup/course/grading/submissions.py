@@ -63,7 +63,7 @@ def open_download(
 
     A subfolder or archive that holds the work of several students, such as a download that was zipped again, is
     searched too. Files that name no author, such as 04_hogwild.ipynb, belong to the student that their folder is named
-    after.
+    after. Submissions may be at most four folders deep.
 
     Args:
         path: The folder or zip archive.

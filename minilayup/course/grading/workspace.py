@@ -31,6 +31,7 @@ class Limits:
 
     Attributes:
         seconds: The time for each cell that a student wrote or changed. Other code has at least the default.
+            Checks for deadlocks also have shorter limits, which this does not raise.
         memory: The gigabytes for all processes of a notebook. No lesson needs more than 1.2.
         is_confined: Whether the notebook is kept from other files, other processes and the network.
     """
@@ -54,6 +55,7 @@ class Workspace:
         prefix: The start of a command that runs in the workspace.
         is_confined: Whether that command is kept from other files, other processes and the network.
         disk: The bytes that its processes may write. The system limits each file, and a `Watchdog` their sum.
+            The limit is 1 GB, or a quarter of the free space in the temporary folder if that is less.
     """
 
     folder: Path
