@@ -25,6 +25,9 @@ from .torch_optimizers import get_state_tensors
 class BackwardContext(layerwise):
     """A `layerwise` context that sends each layer to a peer after its update. Merges change the model on arrival.
 
+    A loop that restores its weights from a backup, as sharpness-aware minimization does, therefore discards the merges
+    since that backup. The loop cannot step an optimizer that it has not passed to the context.
+
     Args:
         model: The model to train in place.
         group: The connections to the other ranks.

@@ -54,7 +54,7 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
     generator plus the rank, so a seeded caller is reproducible.
 
     Ctrl-C and SIGTERM are passed on to the ranks, which then have 30 seconds to save a checkpoint and exit. A second
-    Ctrl-C kills them at once. If the calling process is killed, the ranks receive SIGTERM.
+    Ctrl-C kills them at once. If the calling process is killed, the ranks receive SIGTERM. Ctrl-Z is not passed on.
 
     Args:
         function: A function defined in an importable file. In a notebook, create one with ``%%writefile my_loop.py``.

@@ -66,6 +66,14 @@ class layerwise(Context):
     them between processes, and convert or copy the model. Models that learn from one loss share a context:
     ``lu.layerwise(nn.ModuleList([first, second]))``.
 
+    Give each parameter to only one optimizer. A parameter that none of the context's optimizers has keeps its
+    ``.grad``, so that the loop can step another optimizer for it. With ``scaler`` or a clipping option, that step
+    raises an error instead.
+
+    Assigned gradients and those of ``backward()`` count as one step, after which ``.grad`` is None. To clip or unscale
+    them together, pass a ``micro_batches`` that exceeds the number of backward passes. Entering the context clears
+    ``.grad`` too, so allocate gradient buffers inside it.
+
     Args:
         model: The model to train in place. A custom `Rule` moves its weights into flat storage.
         rule: The optimizer, from `minilayup.rules` or in any form that ``optimizer`` takes. Default: ``rules.SGD()``.
@@ -175,7 +183,8 @@ class layerwise(Context):
     def state_dict(self) -> dict[str, Any]:
         """Return the step count and a copy of the state of the optimizer, ``scheduler`` and ``scaler``.
 
-        Call this between steps, and save the model's weights separately.
+        Call this between steps, and save the model's weights separately. With a custom `Rule` on "mps", call
+        safetensors or Accelerate outside the context, because they would take a layer's parameters for tied weights.
         """
         state = super().state_dict()
         if self._loss_scale is not None:

@@ -213,7 +213,8 @@ class layup:
         """The number of batches per rank in the steps for which the latest `enumerate` has called ``on_step``.
 
         To resume within an epoch, save it together with the scheduler, and pass it as ``start``, with a ``stop``. After
-        the context, it is the same on all ranks.
+        the context, it is the same on all ranks. After a ``break``, resuming from it skips the few batches that were
+        claimed but not yet trained on.
         """
         return self._epochs[0].position if self._epochs else self._position
 
@@ -232,6 +233,10 @@ class layup:
         straggler skips them. If a rank is lost, the others finish the epoch, and only about as many batches as
         the ranks prefetch can be skipped or repeated. All ranks must iterate over this method's result equally often,
         with the same options. They wait for each other before the first batch, and not again until the epoch has ended.
+
+        A straggler finishes the batches that its loader's workers have prefetched, for which the other ranks wait on
+        exit. It never takes more than with DDP, but an epoch that is prefetched whole is divided equally. Lightning
+        Fabric's loader counts each context as an epoch, so ``stop`` changes the order of its later epochs.
 
         Args:
             loader: A ``DataLoader``, a wrapper around one, or any other iterable. The ranks share their batches if

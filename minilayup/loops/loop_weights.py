@@ -2,6 +2,8 @@
 
 A *mask* is a weight that the loop has set to ``-inf`` or ``finfo.min``. No merge can carry one, because adding two of
 them overflows. The bucket therefore keeps an ordinary value in its place, which the parameter does not adopt.
+
+On exit, all ranks get the masks of every rank. The other values of ``update`` cannot merge a mask.
 """
 
 import torch

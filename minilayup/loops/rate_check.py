@@ -4,7 +4,8 @@ Such a schedule counts the rank's own steps, of which a fast rank makes more tha
 
 A scheduler of ``torch.optim`` is found when the body calls its ``step()``, whatever that does to the rate. Other code
 may set the rate from ``index``, the clock or the loss, all of which are right. It is therefore rejected only once the
-rates prove that it counts steps, see `_counts_own_steps`.
+rates prove that it counts steps, see `_counts_own_steps`. A counter such as that of timm's schedulers is therefore
+found only if it changes the rate early in the first context.
 """
 
 import threading

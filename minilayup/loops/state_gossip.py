@@ -7,6 +7,8 @@ tensors, and the receiver merges those that it has too.
 
 The state is always averaged in pairs and as float32, whatever the exchange rule. The ranks start from rank 0's state
 and end with the mean. That costs bandwidth, and host memory for two copies.
+
+A copy of the weights that an optimizer keeps outside its ``state`` is not exchanged.
 """
 
 import threading

@@ -11,10 +11,20 @@ parameter changes only in its own optimizer's ``step()``, and on entry and exit.
 A second copy, the *baseline*, has the weights from before those merges. The loop's changes are the parameters minus the
 baseline, and the merges are the copy minus the baseline, so neither overwrites the other.
 
+Weights that the loop swaps in and restores between two steps never reach a peer, if they were trainable on entry. An
+edit that is still there at the next ``step()`` or on exit counts as part of that rank's update. The merges with the
+earlier weights are still added then, so a rollback after a loss spike can take several reloads.
+
+The exchange rules "increment" and "cumulative" keep one more copy, and "cumulative" also keeps one per rank. Messages
+in flight take host memory. The context frees its copies on exit.
+
 Weights have *exploded* if they are not finite, or are vastly larger than others. They spread to all ranks, as with DDP,
 because a script may rely on that to stop or to keep its checkpoint. But a copy learns of a reloaded checkpoint only in
 the next ``step()``, so ranks that reload would keep passing such weights back to each other. Therefore, once a rank's
 loop has replaced exploded weights, all ranks drop exploded merges for the rest of the context.
+
+To recover in this way, every rank must check its weights, and the ranks may need different numbers of reloads. With
+"increment" or "cumulative", a reload can leave a lasting difference between the replicas.
 
 The copy is divided into *buckets* of several layers, each of which is one `Layer` of a `Replica`, and one message.
 A parameter that is frozen on entry has an empty bucket of its own, which is neither copied nor sent. A rank fills that

@@ -11,7 +11,8 @@ A new checkpoint gets the permissions and the group of the file that it replaces
 access to the side files that it uses, including shared frozen weights, if the user owns them.
 
 A lost rank may still be running and try to save. Its state is doubtful if it knows that it was declared lost, if the
-checkpoint lists it as lost, or if the job has resumed and saved without it.
+checkpoint lists it as lost, or if the job has resumed and saved without it. After a network split, the side with more
+ranks keeps the checkpoint. In a tie, the side that saves first keeps it.
 """
 
 import itertools

@@ -114,6 +114,12 @@ def refuse_edits(path: str | Path, edits: Iterable[str], fix: str) -> None:
 def prepare_restart(state: dict[str, Any], path: str, plan: Plan, engine: str) -> None:
     """Check that a checkpoint belongs to the restarted job, and reopen it if the stopping conditions have changed.
 
+    These edits are not detected:
+
+    * Edits to the data or the code, including a custom method and the ``step()`` of a custom optimizer.
+    * Edits inside a mutable attribute of a custom optimizer, such as a list or dict, because it may be a log.
+    * Edits that affect only a scheduler's steps after the first 50,000, or a schedule that reads a clock or an RNG.
+
     Args:
         state: The result of `find_checkpoint`.
         path: The ``save`` argument.

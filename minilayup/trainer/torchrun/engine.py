@@ -24,6 +24,9 @@ class Torchrun:
     traffic. A collective must finish within 30 minutes or twice ``patience``, whichever is longer, unless you create
     the process group with another timeout.
 
+    An evaluation has no time limit, as long as the leader sends heartbeats. An asynchronous rank that is cut off cannot
+    tell this from the loss of its peers, and continues alone.
+
     A rank that was declared lost exits after five seconds if it is stuck. In `minilayup.layup`, it raises `WorkerLost`
     at the loop's next step, and exits if that takes over ``silence`` seconds (at least five). When it rejoins from a
     checkpoint, it gets an equal share of the lost push-sum weight. Its optimizer state, loss scale and dropout seed are
@@ -35,7 +38,8 @@ class Torchrun:
             silent rank gets ``patience`` seconds if its host is reachable, and otherwise 6. A rank that exits is
             always noticed at once.
         patience: Seconds without a batch before a rank considers itself hung, notifies its peers and exits. Time spent
-            waiting for the network or for other ranks does not count.
+            waiting for the network or for other ranks does not count. Time in a collective that the loss or the model
+            calls does count.
     """
 
     start: float = 1800.0
