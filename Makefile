@@ -12,6 +12,8 @@ VENV     := .venv
 PY       := $(VENV)/bin/python
 METADATA := pyproject.toml minilayup/_version.py
 PARALLEL := --numprocesses auto --maxprocesses 4 --dist worksteal
+# A prefix that keeps a command's temporary files in memory.
+IN_MEMORY := sh tests/support/in_memory.sh
 # The pytest option that selects the tests with a marker. With SUBSET, it leaves out the exhaustive ones.
 marked = -m "$(1)$(if $(SUBSET), and not exhaustive)"
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
@@ -43,16 +45,16 @@ lab: $(VENV)/.lab ## open your own copy of the lessons in JupyterLab (authors: A
 	@$(PY) -m minilayup lab $(ARGS)
 
 test: $(VENV)/.dev ## run the quick test suite
-	@$(PY) -m pytest $(PARALLEL) -m "not (slow or browser or grading or hosts)" --ignore tests/gpu $(ARGS)
+	@$(IN_MEMORY) $(PY) -m pytest $(PARALLEL) -m "not (slow or browser or grading or hosts)" --ignore tests/gpu $(ARGS)
 
 test-all: test-slow test-gpu test-browser test-grading test-hosts soak ## run everything that make test leaves out
 
 test-slow: $(VENV)/.dev ## run the tests marked slow; those of the figures need Node.js 26
-	@$(PY) -m pytest $(PARALLEL) $(call marked,slow) --ignore tests/gpu $(ARGS)
+	@$(IN_MEMORY) $(PY) -m pytest $(PARALLEL) $(call marked,slow) --ignore tests/gpu $(ARGS)
 
 test-gpu: $(VENV)/.dev ## test on two simulated GPUs; needs g++ (on real GPUs: pytest tests/gpu)
 	@backend=$$($(PY) tests/pretend_gpu/build.py) && PYTHONPATH=$$backend \
-	  $(PY) -m pytest $(PARALLEL) $(if $(SUBSET),-m "not exhaustive") -rs tests/gpu $(ARGS)
+	  $(IN_MEMORY) $(PY) -m pytest $(PARALLEL) $(if $(SUBSET),-m "not exhaustive") -rs tests/gpu $(ARGS)
 
 test-browser: $(VENV)/.browser ## test the notebooks in JupyterLab; needs Chromium (Debian: apt install chromium)
 	@$(PY) -m pytest --numprocesses 2 --dist loadgroup $(call marked,browser) -rs tests/course/browser $(ARGS)
@@ -65,7 +67,7 @@ test-hosts: $(VENV)/.dev ## test torchrun on three hosts; needs Linux, root and 
 
 soak: $(VENV)/.dev ## run each method and engine with each fault, and check for leaks
 	@$(PY) tests/support/soak.py $(if $(SUBSET),--subset) $(ARGS)
-	@$(PY) tests/support/soak_ranks.py $(if $(SUBSET),--subset)
+	@PYTHONPATH="$$PWD/tests/support/startup" $(PY) tests/support/soak_ranks.py $(if $(SUBSET),--subset)
 
 lint: $(VENV)/.dev ## check style, formatting and types
 	$(PY) -m ruff check

@@ -7,12 +7,17 @@ import signal
 from copy import deepcopy
 from fnmatch import fnmatchcase
 from functools import cache
+from pathlib import Path
 
 import pytest
 import typer.main
 
 # Tests already use every core, so intra-op threads would only compete. Subprocesses inherit the variable.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+# The sitecustomize.py in this folder speeds up the import of PyTorch in subprocesses, including pytest's own workers.
+STARTUP = str(Path(__file__).with_name("support") / "startup")
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), STARTUP]))
 
 OPT_IN_MARKERS = ("browser", "grading", "hosts")
 SAMPLE_EVERY = 4
@@ -86,6 +91,7 @@ def pytest_collection():
     try:
         return (yield)
     finally:
+        gc.freeze()
         gc.enable()
 
 

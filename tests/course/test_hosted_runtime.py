@@ -77,7 +77,7 @@ def python(tmp_path, monkeypatch):
     monkeypatch.setenv("JUPYTER_PATH", str(tmp_path))
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path / "ipython"))
     monkeypatch.setenv("MINILAYUP_FAST", "1")
-    monkeypatch.delenv("PYTHONPATH", raising=False)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "support" / "startup"))  # It provides no package.
     return executable
 
 
@@ -85,25 +85,27 @@ def list_packages(python):
     return set(subprocess.check_output([python, "-I", "-c", LIST_PACKAGES], text=True).splitlines())
 
 
-def run_alone(file, folder, *checks):
-    """Run a notebook and then ``checks`` in an empty folder, and return what its install cell printed."""
+def run_alone(file, folder, *checks, code_cells=None):
+    """Run a notebook's first ``code_cells``, then ``checks``, in an empty folder. Return the install cell's output."""
     folder.mkdir()
     document = nbformat.read(file, as_version=4)
+    document.cells = [cell for cell in document.cells if cell.cell_type == "code"][:code_cells]
     document.cells += [nbformat.v4.new_code_cell(check) for check in checks]
     nbclient.execute(document, cwd=str(folder), kernel_name="hosted", timeout=240)
 
-    code = [cell for cell in document.cells if cell.cell_type == "code"]
+    code = document.cells
     assert [output.text for cell in code for output in cell.outputs if "Warning" in output.get("text", "")] == []
     return "".join(output.text for output in code[0].outputs)
 
 
-def test_lone_notebooks_install_and_run_without_replacing_packages(python, repository, tmp_path):
+def test_lone_notebooks_install_and_run_without_replacing_packages(python, repository, tmp_path, is_subset):
+    """The subset of .ci/run only sets up the experiment. test_quick_gpu_experiment.py also trains it."""
     before = list_packages(python)
     origin = Origin(repository, ref="term/1")
     lesson, experiment, _ = export(tmp_path / "handout", ["00", "quick_gpu_experiment"], home=origin)
 
     assert run_alone(lesson, tmp_path / "first", CHECK_RUNTIME, CHECK_WIDGETS) == "Installed minilayup.\n"
-    assert run_alone(experiment, tmp_path / "second", CHECK_RUNTIME) == ""
+    assert run_alone(experiment, tmp_path / "second", CHECK_RUNTIME, code_cells=3 if is_subset else None) == ""
 
     after = list_packages(python)
     assert before <= after

@@ -53,12 +53,29 @@ def test_failed_stage_fails_the_run_but_hides_no_later_stage(failing, tmp_path):
 
     verdicts = dict(re.findall(r"^(\S+) +\d+:\d\d  (\w+)$", process.stdout, re.MULTILINE))
     failed = set() if failing == "none" else {failing, "total"}
-    assert list(verdicts) == ["setup", "lint", "test", *SUITES, "total"]
+    assert list(verdicts) == ["setup", "test", "test-slow", "lint", *SUITES[1:], "total"]
     assert {stage for stage, verdict in verdicts.items() if verdict != "passed"} == failed
     assert process.returncode == bool(failed)
     assert re.search(r"7\.0 s +test +b::c", process.stdout)
     found = set(re.findall(r"^(\S+) finds (\S+)$", process.stdout, re.MULTILINE))
     assert found == {(target, name) for target in ["lint", *SUITES] for name in extras}  # Not setup, and not test.
+
+
+@pytest.mark.skipif(os.name != "posix", reason="Needs a POSIX shell.")
+@pytest.mark.parametrize("is_chosen", [False, True], ids=["default", "TMPDIR"])
+def test_suite_in_memory_keeps_its_exit_code_and_deletes_only_its_own_folder(is_chosen, tmp_path):
+    command = ["sh", ROOT / "tests/support/in_memory.sh", "sh", "-c", 'printf %s "$TMPDIR"; exit 3']
+    environment = {**os.environ, "TMPDIR": str(tmp_path) if is_chosen else ""}
+    process = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert process.returncode == 3
+    assert (process.stdout == str(tmp_path)) == is_chosen
+    assert os.path.isdir(process.stdout) == is_chosen
+
+
+@pytest.mark.slow
+def test_new_interpreter_collects_garbage_but_does_not_scan_pytorch():
+    code = "import gc, torch; print(gc.isenabled(), gc.get_freeze_count() > 10 * len(gc.get_objects()))"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "True True\n"
 
 
 def collect(folder, source, *arguments):
