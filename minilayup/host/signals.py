@@ -15,7 +15,8 @@ class DeferredSignals:
     """A context that records Ctrl-C and SIGTERM, and acts on them when it exits.
 
     Ctrl-C then raises `KeyboardInterrupt`. SIGTERM calls the program's own handler, or else raises ``SystemExit(143)``.
-    A second Ctrl-C interrupts at once. A second SIGTERM does not, because SLURM and torchrun each send one.
+    If that handler returns, the program continues. A second Ctrl-C interrupts at once. A second SIGTERM does not,
+    because SLURM and torchrun each send one.
 
     Args:
         on_signal: Callback that asks training to stop.
