@@ -87,8 +87,10 @@ class GradientHooks:
         """Return the indices of the layers that have a gradient in ``.grad``, last layer first."""
         remaining = []
         for index, leaves in enumerate(self._leaves):
-            if any(leaf.grad is not None for leaf in leaves):
-                remaining.append(index)
+            for leaf in leaves:
+                if leaf.grad is not None:
+                    remaining.append(index)
+                    break
         return remaining[::-1]
 
 

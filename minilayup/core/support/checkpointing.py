@@ -27,8 +27,6 @@ LATE_MESSAGE = (
     "on, because that batch decides whether the threads take turns."
 )
 
-_NO_CONTEXT = nullcontext()
-
 _thread = threading.local()  # Its attribute is_guarded is True inside a `RewindGuard`.
 _setup_lock = threading.Lock()
 _getters: dict[CodeType, Callable[[], Tensor]] = {}  # The get_rng_state that belongs to each set_rng_state.
@@ -59,20 +57,22 @@ class Turns:
 
     def use_single_thread(self) -> None:
         """Drop the lock, because the run has only one thread."""
-        self.lock = _NO_CONTEXT
+        self.lock = nullcontext()
         self.mode = Mode.EXCLUSIVE
 
-    def observe(self) -> AbstractContextManager[None]:
-        """Return a context for a forward pass. The first one chooses the mode. The caller holds ``lock``."""
-        return self._decide() if self.mode is Mode.UNDECIDED else _NO_CONTEXT
+    def around_forward(self) -> AbstractContextManager[Any]:
+        """Return a context that holds ``lock`` for a forward pass. The first pass also chooses the mode."""
+        return self._decide() if self.mode is Mode.UNDECIDED else self.lock
 
     @contextmanager
     def _decide(self) -> Iterator[None]:
-        with watch_checkpointing(self._on_checkpointed):
-            yield
-        if self.mode is Mode.UNDECIDED:
-            self.mode = Mode.CONCURRENT
-            self.lock = _NO_CONTEXT
+        with self.lock:
+            is_first = self.mode is Mode.UNDECIDED  # Another thread may have decided while this one waited.
+            with watch_checkpointing(self._on_checkpointed) if is_first else nullcontext():
+                yield
+            if self.mode is Mode.UNDECIDED:
+                self.mode = Mode.CONCURRENT
+                self.lock = nullcontext()
 
     def _on_checkpointed(self, node: Node) -> None:
         if self.mode is Mode.UNDECIDED:

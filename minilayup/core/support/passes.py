@@ -68,7 +68,7 @@ class _PassContexts:
     @contextmanager
     def around_forward(self) -> Iterator[None]:
         """Give the view the thread's attributes, and check afterward that the parameters are still in the replica."""
-        with self._turns.lock, self._turns.observe(), self._get_thread_state().around_forward(self._view_state):
+        with self._turns.around_forward(), self._get_thread_state().around_forward(self._view_state):
             yield
         _check_places(self._places)
 

@@ -3,7 +3,7 @@
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from .attributes import Attribute, Kind, Location, ModelCopy, classify
@@ -58,21 +58,11 @@ class ThreadState:
         self._large_locations: dict[int, Location] = {}  # A copy that shares such an object treats it as an original.
         self._known_views: weakref.WeakSet[ViewState] = weakref.WeakSet()
 
-    @contextmanager
-    def around_forward(self, view: ViewState) -> Iterator[None]:
-        """Give a view the thread's attributes for the enclosed forward pass."""
-        owner = None if view.owner is None else view.owner()
-        if owner is not None and owner is not self:
-            self._take_over(view, owner)
-
-        with self.lock:
-            keeps_view = view is self.view and not self.is_saving
-            if keeps_view:
-                yield
-            elif owner is self and not (self._by_forward or self._by_backward or self._uncertain):
-                yield from self._run_stateless(view)
-            else:
-                yield from self._run_stateful(view)
+    def around_forward(self, view: ViewState) -> AbstractContextManager[Any]:
+        """Return a context for a forward pass, which gives a view the thread's attributes."""
+        # This needs no lock. Other threads change these values only to take over the view, which is in use here.
+        keeps_view = view is self.view and not self.is_saving
+        return self.lock if keeps_view else self._track_forward(view)
 
     def get_latest(self) -> ModelCopy | None:
         """Return the model that has the thread's attributes, or None if they are the initial ones."""
@@ -98,6 +88,19 @@ class ThreadState:
             self.is_saving = True
 
     # Forward passes. Each runs at the `yield` in `_compute_on`.
+
+    @contextmanager
+    def _track_forward(self, view: ViewState) -> Iterator[None]:
+        owner = None if view.owner is None else view.owner()
+        if owner is not None and owner is not self:
+            self._take_over(view, owner)
+
+        with self.lock:
+            is_stateless = not (self._by_forward or self._by_backward or self._uncertain)
+            if is_stateless and owner is self:
+                yield from self._run_stateless(view)
+            else:
+                yield from self._run_stateful(view)
 
     def _run_stateful(self, view: ViewState) -> Iterator[None]:
         """Restore the attributes, run a pass, find out what it has changed, and save that."""
