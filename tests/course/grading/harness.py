@@ -107,7 +107,7 @@ class Course:
         """Export individual handouts, and return the parameters and metadata of each by folder name."""
         self.run("export", self.folder / name, lesson, "--roster", self.put("class.csv", roster), "--key", KEY)
         handouts = {}
-        for file in (self.folder / name).glob(f"*/{lesson}_*.ipynb"):
+        for file in sorted((self.folder / name).glob(f"*/{lesson}_*.ipynb")):
             document = json.loads(file.read_text("utf-8"))
             setup = "".join(next(cell for cell in document["cells"] if cell["id"] == "setup")["source"])
             parameters = json.loads(re.search(r"numbers=(.*)\)", setup)[1])

@@ -114,6 +114,7 @@ def test_grader_does_not_follow_a_link_in_place_of_a_verdict_or_an_answer(tmp_pa
 )
 def test_nothing_runs_without_confinement_unless_the_instructor_says_so(course, monkeypatch, script, cause):
     monkeypatch.setattr(runner, "check_confinement", confinement.check_confinement)
+    monkeypatch.setattr(runner, "create_workspace", create_workspace)
     monkeypatch.setenv("PATH", str(course.folder))
     monkeypatch.setattr(os, "defpath", "")
     if script:

@@ -152,7 +152,7 @@ def with_evaluations(model, loss_fn, batches, lr, num_threads):
         with_hooks,
         with_queue,
         with_thread_pool,
-        pytest.param(with_multiprocessing_thread_pool, marks=pytest.mark.slow),
+        pytest.param(with_multiprocessing_thread_pool, marks=pytest.mark.exhaustive),
     ],
 )
 def test_correct_styles_pass(answer):
