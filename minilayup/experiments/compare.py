@@ -132,8 +132,8 @@ def compare(
             `Result` or a `Diverged` error. Tuning runs are not reported.
         **options: Any other arguments of `minilayup.train`, such as ``optimizer`` or ``cuda_graphs``, except ``seed``,
             ``save`` and ``save_every``. Pass ``{name: value}`` to set one for some methods only. Callbacks are called
-            in every run, including tuning runs. A callback that keeps state should reset it when ``point.samples ==
-            0``. With ``cuda_graphs="auto"``, only the methods that cannot use graphs run eagerly.
+            in every run, including tuning runs. A callback that keeps state should reset it when
+            ``point.samples == 0``. With ``cuda_graphs="auto"``, only the methods that cannot use graphs run eagerly.
 
     Returns:
         The runs of all methods. Their models are on the CPU, regardless of ``devices``. After Ctrl-C, these are the

@@ -3,7 +3,7 @@
 A *mask* is a weight that the loop has set to ``-inf`` or ``finfo.min``. No merge can carry one, because adding two of
 them overflows. The bucket therefore keeps an ordinary value in its place, which the parameter does not adopt.
 
-On exit, all ranks get the masks of every rank. The other values of ``update`` cannot merge a mask.
+On exit, all ranks get the masks of every rank. Only ``update="step"`` supports masks.
 """
 
 import torch

@@ -171,8 +171,9 @@ def train(
         watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
         on_evaluation: Callback ``(point, model)`` that receives each evaluation and a copy of the averaged model, on
             the calling thread while training is paused. It may change the datasets. If it returns True, the run stops.
-            A change to a dataset applies to the batches that workers take after the call. The loader's arguments are
-            read only once, and other processes do not see changes to global variables or class attributes.
+            A change to a dataset applies to the batches that workers take after the call. Change the dataset object
+            itself, because the loader's arguments are read only once, and other processes do not see changes to global
+            variables or class attributes.
         resume: Whether to continue from ``save`` if that file exists, so that a restarted job can repeat the same
             call. If the checkpoint is of a finished run, its result is returned without training, with a warning.
             An edited optimizer raises an error. So does an edited schedule or scheduler, unless the limit on samples

@@ -16,7 +16,7 @@ def confirm_grades(
 ) -> Iterator[str]:
     """Make the open grades of some students final as they stand, and yield a line on each.
 
-    Points that were recorded before a grade became open stay. Only ``--again`` without the cause lowers them.
+    Points that were recorded before a grade became open stay. To lower them, remove the cause and pass ``--again``.
 
     Args:
         book: The grade book.

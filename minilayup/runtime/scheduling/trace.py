@@ -57,7 +57,7 @@ class TraceEvent(NamedTuple):
         return self.version - 1 - self.read
 
 
-RawEvent = tuple[int, int, str, int, int, int, int, float, float]  # The fields of an `TraceEvent`, in order.
+RawEvent = tuple[int, int, str, int, int, int, int, float, float]  # The fields of a `TraceEvent`, in order.
 
 
 class Trace:
