@@ -241,7 +241,7 @@ def check_notebooks() -> Finding:
 def check_directory() -> Finding:
     """Check that the current directory is writable."""
     try:
-        with tempfile.TemporaryFile(dir="."):
+        with tempfile.NamedTemporaryFile(dir="."):
             pass
     except OSError as error:
         text = f"The current directory is not writable: {error.strerror}."
