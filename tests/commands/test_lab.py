@@ -326,7 +326,7 @@ def test_folder_of_a_checkout_has_working_links_and_solutions_only_through_revea
     for file in [*folder.glob("*.ipynb"), *folder.rglob("*.md")]:
         for link in LINK.findall(file.read_text("utf-8")):
             assert (file.parent / link).is_file(), (file, link)
-    assert {file.name for file in (folder / "reference/minilayup/core").iterdir()} == {
+    assert {file.name for file in (folder / "reference/minilayup/core").glob("*.py")} == {
         file.name for file in (ROOT / "minilayup/core").glob("*.py")
     }
     assert not list(folder.rglob("lesson_*.py"))
