@@ -101,4 +101,8 @@ def call_weakly(method: Any, *first_args: Any) -> Callable[..., None]:
     """
     owner = weakref.proxy(method.__self__)
     name = method.__name__
-    return lambda *args: getattr(owner, name)(*first_args, *args)
+
+    def call_method(*args: Any) -> None:
+        getattr(owner, name)(*first_args, *args)
+
+    return call_method

@@ -86,7 +86,7 @@ def _run_threads(run: Run, functions: Sequence[ThreadFunction]) -> None:
 
     gpu.synchronize(run.devices)  # The replicas are complete before any thread reads them.
     try:
-        with run._support.enable(num_threads=len(functions)):
+        with run._support.enable(num_threads=len(functions)):  # Matters only for unusual models.
             run.threads.run(functions)
     finally:
         gpu.synchronize(run.devices)
@@ -117,7 +117,7 @@ class Run:
         self.replicas: list[Replica] = []
         self.threads = ThreadGroup()
         self.started = 0
-        self._support = ModelSupport(self.model, self.threads)  # For unusual models. No method relies on it.
+        self._support = ModelSupport(self.model, self.threads)  # Handles unusual models, and copies the result.
         self._iterator = itertools.islice(self.data, None)  # Like iter(), but once it has ended, it never restarts.
         self._iterator_lock = threading.Lock()
         self._assigned: list[deque[Any]] = [deque() for _ in range(self.workers)]
@@ -167,7 +167,7 @@ class Run:
 
     def average(self) -> nn.Module:
         """Return a new model with the mean weights and BatchNorm statistics, and all other state from worker 0."""
-        averaged = self._support.copy_with_state(self.replicas)  # Has everything but the weights.
+        averaged = self._support.copy_with_state(self.replicas)  # Has everything but the mean weights.
         average_weights(self.replicas, averaged)
         return averaged
 
@@ -206,7 +206,7 @@ class Run:
 
     def _load_batches(self, workers: Sequence[int]) -> list[Any]:
         """Return the next batch for each of the workers, on its device, or an empty list if too few remain."""
-        with self._support.turns.lock:
+        with self._support.turns.lock:  # Matters only for activation checkpointing.
             batches = list(itertools.islice(self._iterator, len(workers)))
         if len(batches) < len(workers):
             return []

@@ -112,7 +112,7 @@ class ThreadGroup:
         with self.lock:
             try:
                 for index, thread in enumerate(threads):
-                    thread.name = str(index)
+                    thread.name = str(index)  # The trained model gets the attributes of the first thread.
                     thread.start()
                 self._alive = len(threads)
             except BaseException:

@@ -35,8 +35,8 @@ class View:
     Attributes:
         module: The view's copy of the model.
         leaves: The trainable parameters of ``module``, grouped by layer. They are the leaves of the autograd graph.
-        around_forward: Context of the forward pass. `Run.view` uses it for unusual models, so you can step over it.
-        around_backward: Context of the backward pass, for the same purpose.
+        around_forward: Context of the forward pass. `Run.view` sets it to one from ``support``, which you can skip.
+        around_backward: Context of the backward pass, which `Run.view` sets likewise.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class View:
     def backward(self, loss: Tensor) -> None:
         """Run the backward pass, and call ``on_layer`` for each layer that has gradients."""
         with self.around_backward():
-            loss.backward()  # The hooks run inside this call. To follow them, set a breakpoint in ``hooks.py``.
+            loss.backward()  # Calls GradientHooks._count for each parameter, which leads to on_layer.
             self._hooks.finish()
 
     def _create_leaves(self) -> list[list[nn.Parameter]]:
