@@ -175,10 +175,11 @@ class Run:
 
     def batches(self, worker: int) -> Iterator[Any]:
         """Yield batches for an asynchronous method: always the next unused one, so a faster worker gets more."""
+        own = self._assigned[worker]  # Empty, unless the method has used `rounds` before.
         while True:
             self._prepare_for_batch()
             with self._iterator_lock:
-                loaded = self._load_batches([worker])
+                loaded = [own.popleft()] if own else self._load_batches([worker])
             if not loaded:
                 return
             yield loaded[0]

@@ -90,6 +90,18 @@ def test_lstm_can_be_saved_during_core_train():
     assert_matches_plain_sgd(Recurrent(), saving_loss, [encode(SEQUENCES)])
 
 
+def test_shallow_copy_of_an_lstm_outlives_its_view():
+    copies = []
+
+    def copying_loss(model, batch):
+        copies.append(copy.copy(model))
+        return sequence_loss(model, batch)
+
+    core.train(Recurrent(), copying_loss, [encode(SEQUENCES)], core.layup)
+    restored = pickle.loads(pickle.dumps(copies[0]))
+    assert sequence_loss(restored, encode(SEQUENCES)) == sequence_loss(copies[0], encode(SEQUENCES))
+
+
 @every_method
 def test_gradient_hook_of_the_user_keeps_pruned_weights_at_zero(method, workers):
     model = make_model()

@@ -170,6 +170,12 @@ def test_replicas_are_freed_without_the_garbage_collector(method, workers):
         gc.enable()
 
 
+def test_batches_begin_with_one_that_a_round_has_assigned():
+    run = core.Run(make_model(), loss, range(5), 2, [torch.device("cpu")], 0.1, 0.0, 0, None)
+    assert next(run.rounds(0)) == 0
+    assert list(run.batches(1)) == [1, 2, 3, 4]
+
+
 @every_method
 def test_methods_compute_with_the_taught_view(method, workers):
     classes = set()

@@ -80,7 +80,10 @@ class Turns:
 
 
 def watch_checkpointing(on_checkpointed: Callable[[Node], None]) -> AbstractContextManager[Any]:
-    """Return a context for a forward pass that reports each autograd node of a checkpointed block."""
+    """Return a context for a forward pass that reports each autograd node of a checkpointed block.
+
+    It misses a block that the pass runs in another thread. `RewindGuard` then rejects the backward pass if necessary.
+    """
 
     def on_node(node: Node) -> None:
         if _is_checkpointing(node):

@@ -34,4 +34,7 @@ class _SkipFlattening:
         pass
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return getattr, (self._module(), "flatten_parameters")
+        module = self._module()
+        if module is None:  # Only a shallow copy of it is left, which gets NoneType. Calling that does nothing too.
+            return type, (None,)
+        return getattr, (module, "flatten_parameters")
