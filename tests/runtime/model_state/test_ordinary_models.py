@@ -238,10 +238,21 @@ def test_forward_pass_reads_what_the_backward_pass_of_its_view_has_left(trainer)
         model.steps += 1
         views.append(model)
         seen.append(int(model.total))
+        if model.steps == 2:
+            has_left_first_view.set()
+        forward_thread = threading.current_thread()
+
+        def count(grad):
+            # A change to the first view before the thread leaves it could come from either pass, so it is passed on.
+            if trainer != "virtual" and threading.current_thread() is not forward_thread:
+                assert has_left_first_view.wait(timeout=60)
+            model.total.data.add_(grad)
+
         value = loss(model, batch)
-        value.register_hook(lambda grad: model.total.data.add_(grad) * 0 + grad)
+        value.register_hook(count)
         return value
 
+    has_left_first_view = threading.Event()
     views = []
     seen = []
     fit(trainer, with_attributes(steps=0, total=torch.zeros(())), use)

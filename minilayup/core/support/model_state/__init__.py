@@ -11,6 +11,7 @@ thread, and ``result`` builds the trained model.
 These limits apply to a thread that moves between views:
 
 * An attribute that only backward passes change stays with each view, and so does a parameter's ``requires_grad``.
+  If the first backward pass ends before the second batch starts, the other views begin with its result.
 * If both passes change one attribute, such as two entries of a dict, the changes of the backward passes are lost.
   Give the backward passes an attribute of their own.
 * An object that a pass assigns to an attribute is copied like any other, so keep a global recorder outside the model.
