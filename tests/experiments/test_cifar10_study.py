@@ -106,7 +106,7 @@ def test_validation_images_are_not_trained_on(data):
     assert (len(trained), len(held_out), len(trained | held_out)) == (60, 20, 80)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_stages_store_each_run_once_and_only_the_long_runs_read_the_test_set(data, monkeypatch):
     train, test = data
     study.run_tuning(train, None)

@@ -61,7 +61,7 @@ def train_in_plain_pytorch(setting, replicas):
         return guide_runs.cross_entropy(models[0](workload.test[0]), workload.test[1]).item()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_runs_match_plain_pytorch_and_are_stored_once(tmp_path, monkeypatch):
     ddp = DDP._replace(seed=1)
     same = [ddp, ddp._replace(ranks=4, slowdown=2), ddp._replace(ranks=1, method="port")]

@@ -44,7 +44,8 @@ class Stateful(nn.Module):
         self.generator = torch.Generator().manual_seed(0)
         self.rngs = [random.Random(0), np.random.default_rng(0)]
         self.views = {"table": self.statistics["table"], "row": self.statistics["table"][:2]}
-        self.classes = [torch.zeros(()) for _ in range(70)]
+        # In every layer, this list would take most of the time of a test with all functions.
+        self.classes = [torch.zeros(()) for _ in range(70 if function is table_of_tensors else 0)]
         self.teacher = [nn.PReLU().requires_grad_(False)]
         self.identity = nn.Identity()
         self.register_buffer("mean", torch.zeros(6))

@@ -9,7 +9,7 @@ import pytest
 import minilayup as lu
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_layup_explodes_only_with_gossip_live_weights_and_no_clipping():
     notebook = nbformat.read(Path(__file__).parents[3] / "notebooks" / "09_layup.ipynb", 4)
     names = {}

@@ -35,7 +35,7 @@ def invoke(tmp_path, monkeypatch):
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_paper_preset_gives_every_claim_a_verdict_and_resumes(invoke, tmp_path, monkeypatch):
     monkeypatch.setattr(rows, "profile_resnet50", lambda: np.array([(1e6, 1, 2, 0)] * 2))
     monkeypatch.setattr(
